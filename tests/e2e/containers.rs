@@ -9,6 +9,7 @@ tests! {
     a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind: [Kubectl, Docker],
     pods_that_come_at_once_to_a_new_node_are_each_made_once: [Kubectl, Docker],
     containers_end_as_docker_says_and_that_is_told: [Kubectl, Docker],
+    a_containers_last_words_are_in_its_log_though_no_newline_ends_them: [Kubectl, Docker],
     containers_have_the_volumes_rights_and_neighbours_that_their_pod_says: [Kubectl, Docker],
     a_killed_node_takes_its_containers_over_and_loses_no_line: [Kubectl, Docker],
     a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is_alone_with_it: [Kubectl, Docker],
@@ -218,6 +219,26 @@ fn containers_end_as_docker_says_and_that_is_told() {
     });
     let message = container(&root["status"])["state"]["waiting"]["message"].as_str().unwrap();
     assert!(message.contains("image will run as root"), "{message}");
+}
+
+fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
+    const PODS: usize = 6;
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    let name = |number: usize| format!("last-{number}");
+    for number in 0..PODS {
+        let terminal = json!({"tty": number % 2 == 1});
+        create(&cluster, &pod(&name(number), "echo first; printf last", &json!({"restartPolicy": "Never"}), &terminal));
+    }
+    for number in 0..PODS {
+        // Who follows from the start hears the same as who asks after the end.
+        wait(&cluster, &name(number), "has begun", |status| !phase(status, "Pending"));
+        let followed = cluster.kubectl(&format!("logs -f {}", name(number)));
+        wait(&cluster, &name(number), "has succeeded", |status| phase(status, "Succeeded"));
+        let printed = cluster.kubectl(&format!("logs {}", name(number)));
+        assert_eq!(printed.replace('\r', ""), "first\nlast", "{}", name(number));
+        assert_eq!(followed, printed, "{}", name(number));
+    }
 }
 
 const SETTINGS: &str = "

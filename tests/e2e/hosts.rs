@@ -11,6 +11,9 @@ tests! {
     a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back: [Kubectl, Namespaces, Members(3)],
     a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others: [Kubectl, Namespaces, Members(3)],
     a_machine_that_gets_another_address_is_found_again: [Kubectl, Namespaces, Members(3)],
+    machines_that_are_carried_to_another_network_find_each_other: [Kubectl, Namespaces, Members(3)],
+    machines_that_find_nobody_are_told_where_one_of_the_others_is: [Kubectl, Namespaces, Members(3)],
+    a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing: [Kubectl, Namespaces, Members(3)],
     a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Kubectl, Namespaces, Members(3)],
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Kubectl, Namespaces, Members(3)],
     whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled: [Kubectl, Namespaces, Program("curl"), Program("ss"), Members(3)],
@@ -158,6 +161,105 @@ fn a_machine_that_gets_another_address_is_found_again() {
         let node = machines.json(asked, &format!("get node host-{moved}"));
         if node["status"]["addresses"][0]["address"] == "10.77.0.77" { Ok(()) } else { Err(node["status"].clone()) }
     });
+}
+
+/// The address of a host on the other network that machines are carried to.
+fn elsewhere(host: usize) -> String {
+    format!("10.88.0.{}", host + 1)
+}
+
+fn machines_that_are_carried_to_another_network_find_each_other() {
+    let mut machines = Machines::up();
+    // Two of three have new addresses, and the third reaches neither at its old one.
+    machines.hosts.move_to(0, "10.77.0.71");
+    machines.hosts.move_to(1, "10.77.0.72");
+    for host in 0..3 {
+        machines.write_through(host, &format!("moved-{host}"));
+    }
+    // All have new addresses, and one of them sleeps meanwhile.
+    machines.members[2].tell("STOP");
+    for host in 0..3 {
+        machines.hosts.move_to(host, &elsewhere(host));
+    }
+    machines.write_through(0, "while-one-slept");
+    machines.members[2].tell("CONT");
+    eventually("the one that slept has what it missed", || {
+        if machines.has(2, "while-one-slept") { Ok(()) } else { Err(machines.table(0)) }
+    });
+    // All were shut down for the journey, and start somewhere else.
+    for member in &mut machines.members {
+        member.signal("INT");
+    }
+    for (host, member) in machines.members.iter_mut().enumerate() {
+        machines.hosts.move_to(host, &format!("10.99.0.{}", host + 1));
+        let program = machines.hosts.on(host, &crate::harness::program(member.directory()));
+        member.begin(program, &[&["up"][..], &IMPATIENT].concat());
+    }
+    for member in &mut machines.members {
+        member.until_up();
+    }
+    machines.write_through(1, "at-the-end");
+    eventually("all three are there", || {
+        let table = machines.table(0);
+        let there = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+        if there == 3 { Ok(()) } else { Err(table) }
+    });
+}
+
+fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
+    let machines = Machines::up();
+    for host in 0..3 {
+        // Many networks of offices and hotels carry no multicast.
+        machines.hosts.exec(host, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "5353", "-j", "DROP"]).ok();
+        machines.hosts.move_to(host, &elsewhere(host));
+    }
+    let join = |host: usize, address: &str| machines.hosts.run_on(host, &machines.members[host], &["join", address]);
+    eventually("the others are missed", || {
+        let ran = machines.hosts.run_on(0, &machines.members[0], &["members"]);
+        if ran.stdout.contains("No member leads") { Ok(()) } else { Err(ran) }
+    });
+    let nobody = join(0, "10.88.0.99:6443");
+    assert!(nobody.fails().contains("no other member is found at"), "an address where nobody is");
+    assert!(join(0, &format!("{}:6443", elsewhere(1))).ok().contains("host-1"));
+    machines.write_through(0, "two-are-enough");
+    assert!(join(2, &format!("{}:6443", elsewhere(0))).ok().contains("host-0"));
+    eventually("the third hears of the second from the first", || {
+        let table = machines.table(2);
+        let there = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+        if there == 3 { Ok(()) } else { Err(table) }
+    });
+}
+
+fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() {
+    let mut machines = Machines::up();
+    machines.write_through(0, "known");
+    eventually("the write is everywhere", || if machines.has(2, "known") { Ok(()) } else { Err(()) });
+    let run = |machines: &Machines, command: &[&str]| machines.hosts.run_on(2, &machines.members[2], command);
+    let look = ["kubectl", "get", "configmap", "known", "--request-timeout=5s"];
+    let change = ["kubectl", "create", "configmap", "alone", "--from-literal=a=b", "--request-timeout=5s"];
+    let check = |machines: &Machines| {
+        eventually("what is known is shown, and marked as old", || {
+            let ran = run(machines, &look);
+            let marked = ran.stderr.contains("last known state: no majority of the members is there: host-0, host-1");
+            if ran.code == Some(0) && marked { Ok(()) } else { Err(ran) }
+        });
+        let refused = run(machines, &change);
+        assert!(refused.fails().contains("host-0, host-1 do not answer"), "the rest is refused with a reason");
+    };
+    machines.hosts.plug(2, false);
+    check(&machines);
+    // A start in this state goes on to wait for the others, and answers all the same.
+    machines.members[2].signal("INT");
+    let program = machines.hosts.on(2, &crate::harness::program(machines.members[2].directory()));
+    machines.members[2].begin(program, &["up"]);
+    eventually("it says whom it waits for", || {
+        let output = machines.members[2].output();
+        if output.contains("host-0 (10.77.0.1:6443), host-1 (10.77.0.2:6443)") { Ok(()) } else { Err(output) }
+    });
+    check(&machines);
+    machines.hosts.plug(2, true);
+    machines.members[2].until_up();
+    machines.write_through(2, "together-again");
 }
 
 fn a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing() {

@@ -17,9 +17,11 @@ tests! {
     a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on: [Kubectl, Members(3)],
     three_machines_killed_at_once_lose_no_answered_write_and_make_up_none: [Kubectl, Members(3)],
     a_member_that_is_removed_stops_and_what_it_ran_is_replaced: [Kubectl, Members(3)],
+    members_are_removed_until_one_is_left_and_it_goes_on: [Kubectl, Members(3)],
     a_voter_that_stays_silent_gives_its_vote_to_a_spare: [Kubectl, Members(3)],
     a_token_that_does_not_hold_lets_nobody_in_and_says_why: [Kubectl, Members(2)],
     a_machine_without_the_others_waits_for_them_and_says_so: [Kubectl, Members(3)],
+    the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps: [Kubectl, Members(2)],
 }
 
 /// How many writes are answered before all members are killed.
@@ -227,12 +229,24 @@ fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
     assert_eq!((row[1].as_str(), row[2].as_str()), ("third", "learner"), "an id is never given twice");
 }
 
+fn members_are_removed_until_one_is_left_and_it_goes_on() {
+    let mut members = three();
+    // The last two voters decide together that one of them goes.
+    for gone in [2, 1] {
+        members[0].coracle(&["members", "remove", &(gone + 1).to_string()]).ok();
+        assert!(!members[gone].ended().success());
+        write_through(&members[0], &format!("without-{gone}"));
+    }
+    assert_eq!(table(&members[0]).len(), 1);
+}
+
 fn a_voter_that_stays_silent_gives_its_vote_to_a_spare() {
     let mut members = three();
     let spare = members[0].joined(&token(&members[0]), &["--name", "fourth"]);
     assert_eq!(row(&members[0], 4)[2], "learner", "the fourth machine runs pods");
     let settings = members[0].coracle(&["settings", "--voter-silence", "5s", "--node-grace", "8s"]).ok();
-    assert!(settings.contains("voter-silence   5s") && settings.contains("pod-toleration  300s"), "{settings}");
+    let settings: Vec<&str> = settings.split_whitespace().collect();
+    assert_eq!(settings[..6], ["node-grace", "8s", "pod-toleration", "300s", "voter-silence", "5s"]);
     members[2].signal("KILL");
     eventually("the spare votes", || {
         let row = row(&members[0], 4);
@@ -297,6 +311,21 @@ fn a_machine_without_the_others_waits_for_them_and_says_so() {
     let stopped = members[1].signal("INT");
     assert!(stopped.success(), "{}", members[1].output());
     let refused = members[0].kubectl_fails("create configmap one-of-three");
-    assert!(refused.contains("Timeout") || refused.contains("unavailable"), "one of three decides nothing: {refused}");
+    assert!(refused.contains("no majority of the members is there"), "one of three decides nothing: {refused}");
     assert!(members[0].signal("INT").success(), "a member that decides nothing can be stopped");
+}
+
+fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
+    let first = Cluster::up();
+    // It has no vote: two voters survive no more than one.
+    let second = first.joined(&token(&first), &["--name", "second"]);
+    write_through(&first, "known");
+    eventually("the write is on both", || if config_maps(&second).contains("known") { Ok(()) } else { Err(()) });
+    first.tell("STOP");
+    eventually("what is known is shown, and marked as old", || {
+        let ran = second.run(&["get", "configmap", "known", "--request-timeout=5s"]);
+        if ran.code == Some(0) && ran.stderr.contains("last known state") { Ok(()) } else { Err(ran) }
+    });
+    first.tell("CONT");
+    write_through(&second, "together-again");
 }

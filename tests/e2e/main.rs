@@ -2,6 +2,8 @@
 //!
 //! The tests have a runner of their own (`harness/suite.rs`), which takes libtest's arguments. Each module declares its tests in a table, with
 //! what each needs of the machine. `tests/README.md` says how to write one.
+//!
+//! With the first argument `endure` the program runs no test, but an hour under everything (`endurance.rs`).
 
 use std::process::ExitCode;
 
@@ -16,6 +18,7 @@ mod commands;
 mod container_abuse;
 mod containers;
 mod disk;
+mod endurance;
 mod engines;
 mod graceful;
 mod guest_sockets;
@@ -26,6 +29,7 @@ mod host_network;
 mod hosts;
 mod kill_loop;
 mod languages;
+mod local_images;
 mod machines;
 mod members;
 mod mixed_pods;
@@ -39,8 +43,12 @@ mod sessions;
 mod terminals;
 mod top;
 mod upgrade;
+mod without_root;
 
 fn main() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some(endurance::COMMAND) {
+        return endurance::run();
+    }
     harness::run(&[
         access::TESTS,
         audit::TESTS,
@@ -63,6 +71,7 @@ fn main() -> ExitCode {
         hosts::TESTS,
         kill_loop::TESTS,
         languages::TESTS,
+        local_images::TESTS,
         machines::TESTS,
         members::TESTS,
         mixed_pods::TESTS,
@@ -76,5 +85,6 @@ fn main() -> ExitCode {
         terminals::TESTS,
         top::TESTS,
         upgrade::TESTS,
+        without_root::TESTS,
     ])
 }

@@ -48,7 +48,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-engine", &["api", "apiserver", "base", "controllers", "node", "raft", "scheduler", "store"]),
     ("coracle-guest-contract", &["node"]),
     ("coracle-images", &["base", "node"]),
-    ("coracle-network", &["api", "base", "node", "store"]),
+    ("coracle-network", &["api", "base", "node", "probe", "store"]),
     ("coracle-node", &["api", "base"]),
     ("coracle-probe", &["node"]),
     ("coracle-raft", &["base"]),

@@ -191,6 +191,29 @@ fn a_leader_that_stood_still_acknowledges_nothing_that_is_lost() {
 }
 
 #[test]
+fn a_leader_whose_disk_hangs_is_replaced_and_refuses_what_it_cannot_write() {
+    let mut c = TestCluster::members(3).seed(13).build();
+    put(&mut c, "a", 1);
+    let old = c.who(Who::Leader);
+    // Each write takes minutes.
+    c.slow_disk(old, 1_000_000, secs(20));
+    let stuck = c.via(old).put("a", 2);
+    c.run_until(|c| c.leader_of(All - old).is_some());
+    let other = c.leader_of(All - old).unwrap();
+    let ticket = c.via(other).put("b", 3);
+    assert!(matches!(c.wait(ticket), Outcome::Acknowledged(_)));
+    let refused = c.via(old).put("b", 4);
+    assert!(matches!(c.wait(refused), Outcome::Refused(status) if status.code == 503));
+    c.advance(secs(20));
+    c.crash(old);
+    assert_eq!(c.wait(stuck), Outcome::Unknown);
+    c.restart(old);
+    c.run_until_members_agree();
+    assert_eq!((c.read(old, "a"), c.read(old, "b")), (Some(2), Some(3)));
+    c.history().check_linearizable();
+}
+
+#[test]
 fn a_leader_whose_clock_jumps_gives_up_its_lead() {
     let mut c = TestCluster::members(3).seed(10).build();
     let old = c.who(Who::Leader);

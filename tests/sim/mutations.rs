@@ -8,7 +8,7 @@ use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
 /// Every fault with the first seed that shows it.
-const CAUGHT: [(Mutation, u64); 12] = [
+const CAUGHT: [(Mutation, u64); 13] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::WordBeforeFsync, 15),
     (Mutation::AnswerBeforeCommit, 1),
@@ -21,6 +21,7 @@ const CAUGHT: [(Mutation, u64); 12] = [
     (Mutation::VoteForgotten, 6),
     (Mutation::HalfSnapshot, 1),
     (Mutation::OldLeaderActs, 4),
+    (Mutation::ReadyAtOnce, 1),
 ];
 
 /// How many seeds from the recorded one on are tried: a change of what is drawn moves it.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_sim::{Script, TestCluster};
+use coracle_sim::{Mutation, Script, TestCluster};
 use expect_test::expect;
 use serde_json::Value;
 
@@ -51,21 +51,35 @@ fn a_deployment_rolls_and_keeps_its_bounds_at_every_step() {
     }
 }
 
+/// Rolls three copies that work to an image of these containers, and looks after half an hour how many run of each.
+fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) {
+    c.script("bad", script);
+    c.apply(&format!("deployment/web replicas=3 maxSurge=1 maxUnavailable=0 minReadySeconds={min_ready} image=v1"));
+    c.run_until_converged();
+    c.begin_promises();
+    c.apply("deployment/web image=bad");
+    c.advance(mins(30));
+    let of_image = |image: &str| c.show("deployment/web pods").lines().filter(|line| line.starts_with(image)).count();
+    (of_image("v1"), of_image("bad"))
+}
+
 #[test]
 fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
-    for script in [Script::exits(Duration::from_millis(20), 1), Script::exits(secs(5), 1)] {
-        let mut c = cluster(1);
-        c.script("bad", script);
-        // What is to be available must have been ready for longer than a container runs that flaps.
-        c.apply("deployment/web replicas=3 maxSurge=1 maxUnavailable=0 minReadySeconds=10 image=v1");
-        c.run_until_converged();
-        c.begin_promises();
-        c.apply("deployment/web image=bad");
-        c.advance(mins(30));
-        let of_image =
-            |image: &str| c.show("deployment/web pods").lines().filter(|line| line.starts_with(image)).count();
-        assert_eq!((of_image("v1"), of_image("bad")), (3, 1));
+    let crashes = || Script::exits(Duration::from_millis(20), 1);
+    let flaps = || Script::exits(secs(5), 1);
+    // Nobody sees the moment in which such a container starts again.
+    let listens_at_once = Script { ready_after: Duration::ZERO, ..flaps() };
+    // What flaps is kept out by the seconds that a pod must have been ready; what crashes at once needs no such help.
+    for (script, min_ready) in [(crashes(), 0), (crashes(), 10), (flaps(), 10), (listens_at_once, 10)] {
+        assert_eq!(rolled(cluster(1), script.clone(), min_ready), (3, 1), "{script:?} with {min_ready} s");
     }
+}
+
+#[test]
+#[should_panic(expected = "rollout bounds: Deployment web has 3 pods, 2 of them available")]
+fn a_node_that_calls_containers_ready_as_soon_as_they_start_is_found_by_the_promise_of_a_rollout() {
+    let wrong = TestCluster::members(1).nodes(2).seed(1).mutation(Some(Mutation::ReadyAtOnce)).build();
+    rolled(wrong, Script::exits(Duration::from_millis(200), 1), 0);
 }
 
 #[test]

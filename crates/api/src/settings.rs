@@ -32,11 +32,19 @@ pub struct ClusterSettings {
     /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to 2,592,000 (30 days); a day, because
     /// laptops sleep. It stays a member, and votes again when it is needed.
     pub voter_silence_seconds: u64,
+    /// Whether Services may name no new `externalIPs` (the admission plugin `DenyServiceExternalIPs` of kube-apiserver; they may).
+    #[serde(rename = "denyServiceExternalIPs")]
+    pub deny_service_external_ips: bool,
 }
 
 impl Default for ClusterSettings {
     fn default() -> Self {
-        Self { node_grace_seconds: 50, pod_toleration_seconds: 300, voter_silence_seconds: 86_400 }
+        Self {
+            node_grace_seconds: 50,
+            pod_toleration_seconds: 300,
+            voter_silence_seconds: 86_400,
+            deny_service_external_ips: false,
+        }
     }
 }
 

@@ -15,6 +15,7 @@ mod context;
 mod decode;
 mod discovery;
 mod error;
+mod external_ips;
 mod health;
 mod kind_rules;
 pub mod kinds;

@@ -176,6 +176,8 @@ pub struct RequestMachine {
     /// How often it has been run again.
     retries: u32,
     warnings: Vec<String>,
+    /// A warning that the answer gets whatever comes of the request.
+    notice: Option<String>,
     annotations: Vec<(&'static str, String)>,
 }
 
@@ -218,8 +220,16 @@ impl RequestMachine {
             stage: Stage::Idle,
             retries: 0,
             warnings: Vec::new(),
+            notice: None,
             annotations: Vec::new(),
         }
+    }
+
+    /// The answer carries this text in a `Warning` header, whatever comes of the request.
+    #[must_use]
+    pub fn with_warning(mut self, text: String) -> Self {
+        self.notice = Some(text);
+        self
     }
 
     /// What the process knows of nodes' heartbeats: without it nodes have no Leases.
@@ -410,7 +420,7 @@ impl RequestMachine {
         if !response.headers.iter().any(|(name, _)| *name == "cache-control") {
             response.headers.push(("cache-control", "no-cache, private".into()));
         }
-        for warning in self.warnings.drain(..) {
+        for warning in self.notice.take().into_iter().chain(self.warnings.drain(..)) {
             response.headers.push(("warning", answer::warning(&warning)));
         }
         response.annotations.append(&mut self.annotations);

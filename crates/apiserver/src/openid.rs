@@ -13,7 +13,7 @@ const KEYS: &str = "/openid/v1/jwks";
 /// Answers one of the two paths; `None` for any other.
 pub(crate) fn answer(options: &ServerOptions, request: &Request) -> Option<Result<Response, Status>> {
     let (text, content_type) = match request.path.as_str() {
-        CONFIGURATION => (configuration(&options.advertise), "application/json"),
+        CONFIGURATION => (configuration(), "application/json"),
         KEYS => (options.token_keys.clone(), "application/jwk-set+json"),
         _ => return None,
     };
@@ -25,13 +25,26 @@ pub(crate) fn answer(options: &ServerOptions, request: &Request) -> Option<Resul
     Some(Ok(response))
 }
 
-fn configuration(advertise: &str) -> String {
+/// Clients find the keys where the issuer is: pods reach that name from every node, and the certificate of each member has it.
+fn configuration() -> String {
     json!({
         "issuer": ISSUER,
-        "jwks_uri": format!("https://{advertise}{KEYS}"),
+        "jwks_uri": format!("{ISSUER}{KEYS}"),
         "response_types_supported": ["id_token"],
         "subject_types_supported": ["public"],
         "id_token_signing_alg_values_supported": ["ES256"],
     })
     .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_are_where_the_issuer_is() {
+        let configuration: serde_json::Value = serde_json::from_str(&configuration()).unwrap();
+        let (issuer, keys) = (configuration["issuer"].as_str().unwrap(), configuration["jwks_uri"].as_str().unwrap());
+        assert_eq!(keys.strip_prefix(issuer), Some("/openid/v1/jwks"));
+    }
 }

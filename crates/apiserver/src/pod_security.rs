@@ -25,6 +25,8 @@ const PODS_MAX: usize = 1000;
 const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
 
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+/// What is said to be enforced on a pod whose namespace asks nothing of it, whatever version its labels name.
+const NOTHING_ENFORCED: &str = "privileged:latest";
 const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 const ERROR: &str = "pod-security.kubernetes.io/error";
 
@@ -48,6 +50,9 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     let Some(namespace) = namespace else { return Ok(()) };
     let (policy, wrong) = Policy::of(|label| namespace.metadata().labels.get(label).map(String::as_str));
     if wrong.is_empty() && policy.asks_nothing(is_pod) {
+        if is_pod {
+            context.annotations.push((ENFORCED, NOTHING_ENFORCED.to_owned()));
+        }
         return Ok(());
     }
     if is_pod && old.is_some_and(|old| !changes_images(&object["spec"], &old["spec"])) {

@@ -53,6 +53,9 @@ pub(crate) enum Command {
     Recover(Recover),
     /// The log of a container, earlier instances included
     Logs(Logs),
+    /// What `up` has Docker Engine run where it may not change the machine's network itself
+    #[command(hide = true)]
+    HostNetworkHelper,
 }
 
 /// Which cluster a command is about.
@@ -101,6 +104,9 @@ pub(crate) struct Up {
     /// How long pods stay bound to a node that is gone, for the whole cluster: up to 1d; 300s unless it was set
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) pod_toleration: Option<u64>,
+    /// Refuse new `externalIPs` of Services, by which their writers can take the traffic of others, for the whole cluster
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) deny_service_external_ips: Option<bool>,
     /// Nodes that only pretend: their pods are data
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) fake_nodes: usize,
@@ -148,7 +154,7 @@ impl std::str::FromStr for Docker {
 #[derive(Clone, Debug, ClapArgs)]
 pub(crate) struct Network {
     /// Lead this machine and its containers to Services and pods by their addresses, by one nftables table and two routes that go with
-    /// the cluster: auto does so as root on Linux
+    /// the cluster: auto does so on Linux, as root or by a helper that Docker Engine runs
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,
     /// Where Ingresses are served over HTTP, as soon as there is one: ADDR:PORT, or off; by default port 80 where node ports are
@@ -207,8 +213,9 @@ pub(crate) struct Join {
     /// Where any member of the cluster is reached
     #[arg(value_name = "ADDR:PORT")]
     pub(crate) address: String,
-    /// What lets this machine in; `coracle token create` on a member gives one
-    #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
+    /// What lets this machine in; `coracle token create` on a member gives one. A machine that is a member already needs none: it looks for the
+    /// others at the address, which helps where all of them have moved
+    #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<String>,
     /// A file with the token, which then is in no list of processes; - is the standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
@@ -216,9 +223,10 @@ pub(crate) struct Join {
     /// Never vote: run pods and answer requests
     #[arg(long)]
     pub(crate) worker: bool,
-    /// The address at which the API is served, and where the others reach this member
-    #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:6443")]
-    pub(crate) listen: SocketAddr,
+    /// The address at which the API is served, and where the others reach this member: by default that of its last start, and 0.0.0.0:6443 at
+    /// the first
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub(crate) listen: Option<SocketAddr>,
     /// The name of this member and its node, instead of the machine's
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
@@ -307,6 +315,9 @@ pub(crate) struct Settings {
     /// How long a voter may be silent before a member without a vote takes its place: 5s to 30d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) voter_silence: Option<u64>,
+    /// Whether Services may name no new `externalIPs`, by which their writers can take the traffic of others
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) deny_service_external_ips: Option<bool>,
     #[command(flatten)]
     pub(crate) which: Which,
 }
@@ -343,11 +354,11 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Give the node an image: a WebAssembly module or component, binary or text
+    /// Give the node an image: a WebAssembly module or component, or what `docker save` wrote
     Import {
         /// The name that pods use
         name: String,
-        /// The .wasm or .wat file
+        /// The .wasm or .wat file, or the archive
         file: PathBuf,
         #[command(flatten)]
         which: Which,

@@ -1,6 +1,6 @@
 //! The commands.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
 use crate::args::{Args, Command};
 
@@ -33,5 +33,6 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Snapshot(snapshot) => snapshot::run(snapshot.command).await,
         Command::Token(token) => token::run(token.command).await,
         Command::User(user) => user::run(user.command).await,
+        Command::HostNetworkHelper => coracle::help_host_network().await.context("the helper ends"),
     }
 }

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use bytes::Bytes;
+use http::header::USER_AGENT;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
 use kube::Client;
@@ -15,8 +17,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::args::Which;
+use crate::caller;
 use crate::kubeconfig::{self, Entry};
 use crate::terminal::note;
+
+/// Where macOS has its data, root's folders are others, too.
+const MACOS: bool = cfg!(target_os = "macos");
+/// What members see of this program: they answer a person's look at things where a controller would have to wait.
+const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
 /// What a running cluster leaves in its data directory, so that other commands find it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -37,13 +45,18 @@ pub(crate) struct Connection {
 
 /// Where the data is kept when nobody says otherwise.
 pub(crate) fn default_data_dir() -> Result<PathBuf> {
-    let folder = dirs::data_dir().context("this user has no data directory; name one with --data-dir")?;
+    let of_root = caller::home_of_root()
+        .map(|home| home.join(if MACOS { "Library/Application Support" } else { ".local/share" }));
+    let folder =
+        of_root.or_else(dirs::data_dir).context("this user has no data directory; name one with --data-dir")?;
     Ok(folder.join("coracle"))
 }
 
 /// Where the keys to new data directories are kept: not with the data.
 pub(crate) fn key_dir() -> Option<PathBuf> {
-    Some(dirs::config_dir()?.join("coracle/keys"))
+    let of_root =
+        caller::home_of_root().map(|home| home.join(if MACOS { "Library/Application Support" } else { ".config" }));
+    Some(of_root.or_else(dirs::config_dir)?.join("coracle/keys"))
 }
 
 /// What the cluster that runs on a data directory left there; `None` where none runs.
@@ -161,8 +174,10 @@ impl Connection {
         content_type: Option<&str>,
         body: Vec<u8>,
     ) -> Result<(u16, Vec<u8>)> {
+        // An image may be large, and the request is made again for each member that is tried.
+        let body = Bytes::from(body);
         let request = || {
-            let mut request = Request::builder().method(method.clone()).uri(path);
+            let mut request = Request::builder().method(method.clone()).uri(path).header(USER_AGENT, AGENT);
             if let Some(content_type) = content_type {
                 request = request.header(http::header::CONTENT_TYPE, content_type);
             }
@@ -194,7 +209,10 @@ impl Connection {
 
     /// An answer that is streamed, piece by piece, until `take` says that it is enough.
     pub(crate) async fn stream(&self, path: &str, mut take: impl FnMut(&[u8]) -> bool) -> Result<()> {
-        let request = || Request::builder().uri(path).body(Body::empty()).context("cannot make a request");
+        let request = || {
+            let request = Request::builder().uri(path).header(USER_AGENT, AGENT);
+            request.body(Body::empty()).context("cannot make a request")
+        };
         let mut take_all = |data: &[u8]| Ok(take(data));
         self.receive(request, &mut take_all).await
     }

@@ -15,6 +15,7 @@ use coracle::api::yaml;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use crate::caller;
 use crate::connection::server_of;
 
 /// The name of the cluster, the user and the context, unless another cluster has it.
@@ -48,7 +49,8 @@ impl Owner {
     /// Whether the cluster may still come back: a directory is started again, a process in memory is not.
     fn exists(&self) -> bool {
         match self {
-            Self::DataDir(directory) => directory.exists(),
+            // Another user's directory cannot be looked into.
+            Self::DataDir(directory) => directory.try_exists().unwrap_or(true),
             Self::Process(pid) => is_running(*pid),
         }
     }
@@ -57,7 +59,8 @@ impl Owner {
     fn runs(&self) -> bool {
         match self {
             Self::DataDir(directory) => {
-                server_of(directory).ok().flatten().is_some_and(|server| is_running(server.pid))
+                let is_hidden = directory.join("server.json").try_exists().is_err();
+                is_hidden || server_of(directory).ok().flatten().is_some_and(|server| is_running(server.pid))
             }
             Self::Process(pid) => is_running(*pid),
         }
@@ -88,7 +91,7 @@ fn is_running(pid: u32) -> bool {
     }
 }
 
-/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config.
+/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that of who called it.
 pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = named {
         return Ok(path.to_owned());
@@ -99,7 +102,7 @@ pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
         .and_then(|paths| std::env::split_paths(paths).find(|path| !path.as_os_str().is_empty()));
     match first {
         Some(path) => Ok(path),
-        None => Ok(dirs::home_dir()
+        None => Ok(caller::home()
             .context("this user has no home directory; name a file with --kubeconfig")?
             .join(".kube/config")),
     }
@@ -175,7 +178,7 @@ impl Lock {
     fn take(path: &Path) -> Result<Self> {
         let what = || format!("cannot lock {}", path.display());
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            fs::create_dir_all(folder).with_context(what)?;
+            make_folder(folder).with_context(what)?;
         }
         let mut name = path.as_os_str().to_owned();
         name.push(".lock");
@@ -204,7 +207,10 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
     let mut config = read(path)?;
     let context = name_for(&config, entry, owner)?;
     let current = text(&config, "current-context").to_owned();
-    let is_idle = |name: &str| owner_of(&config, name).is_some_and(|owner| !owner.runs());
+    // Another user's cluster cannot be looked into. It does not run where this one has its address.
+    let is_displaced =
+        |name: &str| entry_in(&config, name).is_some_and(|other| other.server == entry.server && !other.is_same(entry));
+    let is_idle = |name: &str| owner_of(&config, name).is_some_and(|owner| !owner.runs()) || is_displaced(name);
     let mut replaced = replaced_by(&config, &context);
     if current != context && (current.is_empty() || is_idle(&current)) {
         replaced = Some(current.clone()).filter(|current| !current.is_empty());
@@ -341,6 +347,17 @@ pub(crate) fn context_of_owner(path: &Path, owner: &Owner) -> Result<Option<Stri
     Ok(own.map(str::to_owned))
 }
 
+/// The data directory of a running cluster, as its context names it.
+pub(crate) fn data_dir_of(path: &Path, entry: &Entry) -> Result<Option<PathBuf>> {
+    let config = read(path)?;
+    let is_its = |name: &&str| entry_in(&config, name).is_some_and(|other| other.is_same(entry));
+    let mut owners = names(&config, "contexts").into_iter().filter(is_its).filter_map(|name| owner_of(&config, name));
+    Ok(owners.find_map(|owner| match owner {
+        Owner::DataDir(directory) => Some(directory),
+        Owner::Process(_) => None,
+    }))
+}
+
 /// The name of the context that leads to the same cluster as an entry, by whichever member; `coracle` where there is none yet.
 pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
     let is_same = |other: &Entry| other.ca_certificate == entry.ca_certificate && other.token == entry.token;
@@ -408,22 +425,55 @@ fn save(path: &Path, config: &Map<String, Value>) -> Result<()> {
     write_private(path, &yaml::to_string(&Value::Object(config.clone())))
 }
 
-/// Replaces a file that only the user may read, as a whole.
+/// The owner and group of a file or folder, where this process is root and can give others to them. So what root makes in a user's home is the
+/// user's.
+#[cfg(unix)]
+fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let of = if of.as_os_str().is_empty() { Path::new(".") } else { of };
+    let found = fs::metadata(of).ok().filter(|_| rustix::process::geteuid().is_root())?;
+    Some((Some(found.uid()), Some(found.gid())))
+}
+
+/// Makes a folder and those that it is in. Each belongs to whom the one above it belongs.
+fn make_folder(folder: &Path) -> std::io::Result<()> {
+    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+    let missing: Vec<&Path> = folder.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(folder)?;
+    #[cfg(unix)]
+    for made in missing.into_iter().rev() {
+        if let Some((user, group)) = made.parent().and_then(heir) {
+            std::os::unix::fs::lchown(made, user, group)?;
+        }
+    }
+    #[cfg(not(unix))]
+    drop(missing);
+    Ok(())
+}
+
+/// Replaces a file that only its owner may read, as a whole. It stays with its owner; a new one belongs to whom its folder belongs.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let what = || format!("cannot write {}", path.display());
     if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        fs::create_dir_all(folder).with_context(what)?;
+        make_folder(folder).with_context(what)?;
     }
     // A link stays a link: what it leads to is replaced.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let mut unfinished = target.clone().into_os_string();
     unfinished.push(".coracle-unfinished");
     let unfinished = PathBuf::from(unfinished);
+    // What lies there is left of a process that was killed, or a link that somebody else put there: it is not written to.
+    let _ = fs::remove_file(&unfinished);
     let mut options = fs::OpenOptions::new();
-    options.write(true).create(true).truncate(true);
+    options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.open(&unfinished).with_context(what)?;
+    #[cfg(unix)]
+    if let Some((user, group)) = heir(&target).or_else(|| heir(target.parent()?)) {
+        std::os::unix::fs::fchown(&file, user, group).with_context(what)?;
+    }
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(what)?;
     fs::rename(&unfinished, &target).with_context(what)
 }
@@ -479,6 +529,43 @@ mod tests {
             use std::os::unix::fs::PermissionsExt as _;
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn what_root_writes_in_a_users_home_is_the_users() {
+        use std::os::unix::fs::{MetadataExt as _, chown};
+
+        if !rustix::process::geteuid().is_root() {
+            return; // nobody else can give files away
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let (home, own) = (folder.path().join("home"), folder.path().join("own"));
+        fs::create_dir(&home).unwrap();
+        chown(&home, Some(4321), Some(4322)).unwrap();
+        let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid())).unwrap();
+        let path = home.join(".kube/config");
+        for _ in 0..2 {
+            write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
+            assert_eq!((owner(&home.join(".kube")), owner(&path)), ((4321, 4322), (4321, 4322)));
+        }
+        write_private(&own, "before").unwrap();
+        assert_eq!(owner(&own), owner(folder.path()));
+        chown(&own, Some(4321), None).unwrap();
+        write_private(&own, "after").unwrap();
+        assert_eq!(owner(&own).0, 4321, "a file keeps its owner wherever it is");
+    }
+
+    #[test]
+    fn a_link_in_the_place_of_an_unfinished_file_is_not_written_to() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, other) = (folder.path().join("config"), folder.path().join("other"));
+        fs::write(&other, "of somebody else").unwrap();
+        #[cfg(unix)]
+        std::os::unix::fs::symlink(&other, folder.path().join("config.coracle-unfinished")).unwrap();
+        write_private(&path, "text").unwrap();
+        assert_eq!(fs::read_to_string(&other).unwrap(), "of somebody else");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "text");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 
 mod args;
+mod caller;
 mod command;
 mod connection;
 mod descriptions;
@@ -38,7 +39,11 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     }
     terminal::log(args.log_format);
     allow_all_files();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let mut threads = match args.command {
+        args::Command::HostNetworkHelper => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    let runtime = match threads.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&anyhow::Error::new(error).context("cannot start")),
     };

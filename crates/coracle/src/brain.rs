@@ -25,6 +25,8 @@ pub(crate) use coracle_engine::Settled;
 
 /// How many inputs wait at most; who sends more waits.
 pub(crate) const INPUTS_MAX: usize = 8192;
+/// How many messages to other members wait for the disk at most: far more than while it works. Beyond it they are lost, as on a network.
+const HELD_MAX: usize = 4096;
 /// How many inputs are taken before the timer is looked at again.
 const INPUTS_PER_ROUND: usize = 512;
 
@@ -128,8 +130,9 @@ pub(crate) struct Waits {
     durable: Option<PersistId>,
     /// What this member is told next: that messages did not go out.
     lost: Vec<Input>,
-    /// The revision at which the list of members was last looked at, and whether its group was once this member was up to date.
-    listed: Option<Revision>,
+    /// The revision at which the list of members was last looked at, with the group then, and whether the group was once this member was up
+    /// to date.
+    listed: Option<(Revision, Membership)>,
     placed: bool,
 }
 
@@ -267,13 +270,14 @@ impl Brain {
     /// After a start the log is applied as far as it is known to be committed, and the rest only once a leader was heard of: before
     /// that a view may lack writes that were acknowledged, and nobody sees it.
     fn publish(&mut self) {
-        let listed = self.plane.view().last_change(&MEMBERS);
-        if self.waits.listed != Some(listed) {
-            self.waits.listed = Some(listed);
-            self.peers.list(MemberRecord::all(self.plane.view()));
+        let (listed, group) = (self.plane.view().last_change(&MEMBERS), self.plane.membership());
+        if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
+            self.peers.list(MemberRecord::all(self.plane.view()), group);
+            self.waits.listed = Some((listed, group.clone()));
         }
         let leads = self.plane.is_leading();
         self.leads.send_if_modified(|current| std::mem::replace(current, leads) != leads);
+        self.process.standing.quorum.note(&self.plane);
         if !self.plane.is_current() {
             return;
         }
@@ -317,6 +321,8 @@ impl Brain {
             }
             Output::SaveSnapshot { index, term, view } => self.save_snapshot(index, term, view),
             Output::Send { to, message, after } => match after.filter(|after| self.waits.durable < Some(*after)) {
+                // Those of a leader do not wait, and nobody else needs to hear that they are lost.
+                Some(_) if self.waits.messages.len() >= HELD_MAX => {}
                 Some(after) => self.waits.messages.push_back((after, to, message)),
                 None => self.send(to, message),
             },

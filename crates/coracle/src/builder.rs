@@ -79,6 +79,8 @@ pub struct ClusterBuilder {
     pub(crate) audit: Option<AuditOptions>,
     #[cfg(feature = "docker")]
     pub(crate) docker: Option<PathBuf>,
+    #[cfg(feature = "docker")]
+    pub(crate) host_network_helper: Option<Vec<String>>,
     #[cfg(feature = "wasm")]
     pub(crate) registries: crate::Registries,
 }
@@ -98,7 +100,8 @@ impl ClusterBuilder {
     /// process becomes one more member of it, on this machine. It needs a directory of its own and an address at which the others reach
     /// it ([`Self::data_dir`], [`Self::listen`]).
     ///
-    /// A directory that is a member's already is that member again; token and address are not looked at then.
+    /// A directory that is a member's already is that member again. It then also looks for the other members at the address, which helps where
+    /// all of them have moved; the token may be empty.
     #[must_use]
     pub fn join(mut self, address: impl Into<String>, token: impl Into<String>) -> Self {
         let worker = self.join.take().is_some_and(|join| join.worker);
@@ -135,6 +138,14 @@ impl ClusterBuilder {
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
         self.cluster_settings.insert("podTolerationSeconds".into(), toleration.as_secs().into());
+        self
+    }
+
+    /// Refuses `externalIPs` that a Service has not had before, as the admission plugin `DenyServiceExternalIPs` of Kubernetes does: whoever may
+    /// write Services could take the traffic of any address otherwise. It is a setting of the whole cluster, and stays.
+    #[must_use]
+    pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
+        self.cluster_settings.insert("denyServiceExternalIPs".into(), deny.into());
         self
     }
 
@@ -245,9 +256,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Leads this machine and its containers to Services and pods by their addresses, where the process may change the network (Linux, root):
-    /// by one nftables table and two routes of its own, which go with the cluster. One process of a machine can. Nodes have a condition
-    /// `coracle.dev/HostNetwork` that says how it is.
+    /// Leads this machine and its containers to Services and pods by their addresses, where the process may change the network (Linux, root)
+    /// or has a helper that may (`host_network_helper`): by one nftables table and two routes of its own, which go with the cluster. One process
+    /// of a machine can. Nodes have a condition `coracle.dev/HostNetwork` that says how it is.
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.host_network = true;
@@ -301,6 +312,16 @@ impl ClusterBuilder {
     #[must_use]
     pub fn docker(mut self, socket: impl Into<PathBuf>) -> Self {
         self.docker = Some(socket.into());
+        self
+    }
+
+    /// Has a helper change the host's network where this process may not: this program once more, with these arguments, in a container that
+    /// Docker Engine runs as root in the machine's own network. With these arguments the program has to call [`crate::help_host_network`]
+    /// and nothing else. The helper goes with this process.
+    #[cfg(feature = "docker")]
+    #[must_use]
+    pub fn host_network_helper(mut self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.host_network_helper = Some(arguments.into_iter().map(Into::into).collect());
         self
     }
 

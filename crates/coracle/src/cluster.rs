@@ -26,6 +26,9 @@ use crate::{ClusterBuilder, Error, ErrorKind, data_plane, presence, start};
 const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 /// How long a transfer of the lead may take.
 const LEAD_WAIT: Duration = Duration::from_secs(10);
+/// What a member hears that the others have removed.
+const REMOVED: &str =
+    "this member was removed from the cluster; to join anew, delete its data: `coracle down --delete-data`";
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
@@ -82,7 +85,7 @@ impl Cluster {
             let view = process.view();
             let address = self.site.addresses.read().expect(UNBROKEN).get(&id).copied();
             let found = MemberRecord::find(&view, id);
-            let record = MemberRecord {
+            let mut record = MemberRecord {
                 id,
                 name: self.site.name_of(id),
                 addresses: match (network, address) {
@@ -92,10 +95,15 @@ impl Cluster {
                 wants: found.as_ref().map_or(Wants::Voter, |found| found.wants),
                 identity: network.map_or_else(String::new, |network| network.credentials.identity()),
             };
-            // A restored or recovered cluster knows this member by what another machine had.
+            if let Some(found) = found.as_ref().filter(|_| record.addresses.is_empty()) {
+                // A machine without a network tells nothing new.
+                record.addresses.clone_from(&found.addresses);
+            }
+            // A restored or recovered cluster knows this member by what another machine had, and one that was started at another address by the
+            // old one.
             let transaction = match &found {
                 None => record.create(&view),
-                Some(found) if found.identity != record.identity || found.name != record.name => record.update(&view),
+                Some(found) if *found != record => record.update(&view),
                 Some(_) => None,
             };
             if let Some(transaction) = transaction {
@@ -169,7 +177,8 @@ impl Cluster {
         let mut views = self.process().views.clone();
         match tokio::time::timeout(timeout, views.wait_for(reached)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(Error::new(ErrorKind::Stopped, "the cluster has stopped")),
+            Ok(Err(_)) if self.was_removed() => Err(Error::new(ErrorKind::Stopped, REMOVED)),
+            Ok(Err(_)) => Err(Error::new(ErrorKind::Stopped, self.failure().unwrap_or("the cluster has stopped"))),
             Err(_) => Err(Error::new(ErrorKind::Timeout, format!("{what} within {} s", timeout.as_secs_f32()))),
         }
     }
@@ -186,10 +195,10 @@ impl Cluster {
         *self.dns_address.lock().expect(UNBROKEN)
     }
 
-    /// What of the host's network this process cannot have ([`ClusterBuilder::host_network`]), as a sentence.
+    /// Why this process cannot have the host's network ([`ClusterBuilder::host_network`]), as a sentence.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
-        return coracle_network::host_network::missing();
+        return self.site.hands.missing();
         #[cfg(not(target_os = "linux"))]
         return Some(
             "only on Linux are containers and this machine led to Services and pods by their addresses".into(),

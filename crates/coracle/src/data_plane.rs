@@ -38,6 +38,10 @@ impl Pods for Ways {
         self.nodes.pod_at(address)
     }
 
+    fn address_of(&self, pod: &Uid) -> Option<IpAddr> {
+        self.nodes.address_of(pod)
+    }
+
     fn is_elsewhere(&self, node: &str) -> bool {
         self.peers.elsewhere(node).is_some()
     }
@@ -104,7 +108,8 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     }
     #[cfg(target_os = "linux")]
     if settings.host_network {
-        member.spawn("the host's network", coracle_network::host_network::hold(Arc::clone(&plane)));
+        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&site.hands));
+        member.spawn("the host's network", holding);
     } else {
         #[cfg(feature = "docker")]
         if settings.docker.is_some() {
@@ -120,4 +125,25 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     let own = server.address().map_err(failed)?;
     member.spawn("the cluster's DNS", server.serve(plane));
     Ok(Some(own))
+}
+
+/// Is the helper of another process of this program ([`crate::ClusterBuilder::host_network_helper`]): changes the host's network as the
+/// standard input says, until that ends.
+///
+/// # Errors
+///
+/// When the input says something else, or nobody hears the answers.
+#[cfg(feature = "docker")]
+pub async fn help_host_network() -> std::io::Result<()> {
+    #[cfg(target_os = "linux")]
+    {
+        use std::os::fd::AsFd as _;
+
+        let input = std::fs::File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+        let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+        let (input, output) = (tokio::fs::File::from_std(input), tokio::fs::File::from_std(output));
+        coracle_network::host_network::help(input, output).await
+    }
+    #[cfg(not(target_os = "linux"))]
+    Err(std::io::ErrorKind::Unsupported.into())
 }

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{FromRequestParts, WebSocketUpgrade};
 use bytes::Bytes;
 use coracle_api::{Method, Reason, Request, Status, UserInfo};
+use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
@@ -28,7 +28,9 @@ pub(crate) mod body;
 pub(crate) mod fair;
 pub(crate) mod listen;
 mod stall;
+mod upload;
 mod watch;
+mod websocket;
 
 /// Headers that the API server may read, beside those that have a field of their own.
 const PASSED_HEADERS: [&str; 4] = ["if-none-match", "impersonate-user", "impersonate-group", "impersonate-uid"];
@@ -46,7 +48,7 @@ pub(crate) struct Certified(UserInfo);
 pub(crate) struct Outside {
     movement: Arc<Movement>,
     /// Where it came from.
-    from: IpAddr,
+    pub(crate) from: IpAddr,
 }
 
 /// Paths that are answered however much is asked for: others watch the member by them.
@@ -98,11 +100,18 @@ async fn serve(
         };
         return audited.ended(answered).await;
     }
+    let token = websocket::take_token(&mut parts.headers);
+    // A proxy before this server may have credentials of its own in the header, such as `Basic`: the token of a WebSocket counts beside them.
     let authorization = parts.headers.get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let authorization = authorization.filter(|text| text.starts_with("Bearer "));
     let user = match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
         (Some(trusted), _) => Ok(trusted.0.clone()),
         (None, Some(certified)) => Ok(certified.0.clone()),
-        (None, None) => process.access.authenticator.user(authorization, &process.view(), process.now().wall),
+        (None, None) => token.and_then(|token| {
+            let named = token.map(|token| format!("Bearer {token}"));
+            let authorization = authorization.or(named.as_deref());
+            process.access.authenticator.user(authorization, &process.view(), process.now().wall)
+        }),
     };
     let user = match user {
         Ok(user) => user,
@@ -176,15 +185,21 @@ async fn answer(
         Answer::List(listing) => Ok(body::list(*listing, parts)),
         Answer::Watch(watcher) => {
             audited.streams();
-            Ok(watch::respond(process, watcher, place()?))
+            let place = place()?;
+            match websocket::asked(parts).await? {
+                Some(websocket) => watch::tell(process, watcher, place, websocket, &parts.headers),
+                None => Ok(watch::respond(process, watcher, place)),
+            }
         }
         Answer::Tunnel(tunnel) => {
             audited.streams();
             let place = place()?;
             let response = if let Some((network, member)) = tunnel::elsewhere(process, &tunnel) {
-                network.pass_on(member, &user, parts, passed_on).await?
+                network.pass_on(member, &user, parts, passed_on, place.clone()).await?
             } else {
-                let websocket = WebSocketUpgrade::from_request_parts(parts, &()).await.ok();
+                // What asks for a WebSocket with a pod is the pod's to answer.
+                let websocket =
+                    if let TunnelSpec::Proxy { .. } = tunnel { None } else { websocket::asked(parts).await? };
                 tunnel::respond(process, tunnel, websocket, (parts, place.clone()), passed_on).await?
             };
             Ok(response.map(|body| body::holding(body, place)))

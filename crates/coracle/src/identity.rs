@@ -57,13 +57,17 @@ impl Identity {
         })
     }
 
-    /// What tells this cluster from others on the same machine: a few digits of its authority's digest.
-    #[cfg(feature = "docker")]
+    /// What tells this cluster from others on the same machine and the same network: a few digits of its authority's digest.
     pub(crate) fn short_name(&self) -> String {
         use sha2::{Digest as _, Sha256};
 
         let digest = Sha256::digest(self.authority.certificate.as_bytes());
         digest.iter().take(4).fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    }
+
+    /// The certificate of the authority that a data directory has; `None` where the directory has none.
+    pub(crate) fn certificate_of(directory: &DataDirectory) -> Option<String> {
+        std::fs::read_to_string(directory.path().join(CERTIFICATE)).ok()
     }
 
     /// That of a data directory, made where there is none. Private keys are sealed; the certificate and the administrator's token are

@@ -5,6 +5,17 @@ use serde::{Deserialize, Serialize};
 
 /// The largest image that is taken in, in bytes.
 pub(crate) const IMAGE_BYTES_MAX: usize = 256 << 20;
+/// The largest archive of containers' images that is passed to Docker, in bytes.
+pub(crate) const ARCHIVE_BYTES_MAX: u64 = 32 << 30;
+/// How much of a file shows whether it is an archive.
+pub(crate) const ARCHIVE_HEAD_BYTES: usize = 262;
+/// How files begin that gzip, bzip2, xz and zstd made. Docker unpacks them itself.
+const COMPRESSED: [&[u8]; 4] = [&[0x1f, 0x8b], b"BZh", &[0xfd, b'7', b'z', b'X', b'Z', 0], &[0x28, 0xb5, 0x2f, 0xfd]];
+
+/// Whether a file that begins like this is an archive, as `docker save` writes it, and no WebAssembly.
+pub(crate) fn is_archive(head: &[u8]) -> bool {
+    head.get(257..ARCHIVE_HEAD_BYTES) == Some(b"ustar") || COMPRESSED.iter().any(|magic| head.starts_with(magic))
+}
 
 /// An image in a node's store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,16 +55,19 @@ pub struct ImageDetails {
 #[cfg(feature = "wasm")]
 mod wasm {
     use std::collections::BTreeMap;
+    use std::io;
     use std::path::Path;
     use std::sync::{Arc, OnceLock, RwLock};
 
+    use bytes::Bytes;
     use coracle_images::Registries;
     use coracle_node::canonical_image_name;
     use coracle_node::runtime::RuntimeHost;
     use coracle_runtime_wasm::{Placement, WasmOptions, WasmRuntime};
+    use futures_util::Stream;
     use sha2::{Digest as _, Sha256};
 
-    use super::{ImageDetails, ImageRecord, Reason, Status, no_store};
+    use super::{ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
     use crate::builder::Image;
     use crate::{Error, ErrorKind};
 
@@ -93,6 +107,34 @@ mod wasm {
             }
             #[cfg(not(feature = "docker"))]
             Vec::new()
+        }
+
+        /// Gives Docker's store an archive of images, and its image a name.
+        pub(crate) async fn load(
+            &self,
+            name: &str,
+            archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+        ) -> Result<ImageRecord, Status> {
+            #[cfg(feature = "docker")]
+            {
+                let docker =
+                    self.docker.read().expect("nothing panics while it holds the lock").values().next().cloned();
+                let docker = docker.ok_or_else(|| no_docker(name))?;
+                if self.is_built_in(name) {
+                    return Err(built_in(name));
+                }
+                let loaded = docker.load(name, archive).await.map(docker_record).map_err(Status::bad_request)?;
+                for runtime in self.all() {
+                    // Nodes look for WebAssembly first, and the name is another image's now.
+                    runtime.remove(name).map_err(|error| refused(&error))?;
+                }
+                Ok(loaded)
+            }
+            #[cfg(not(feature = "docker"))]
+            {
+                let _ = archive;
+                Err(no_docker(name))
+            }
         }
 
         /// A node is gone.
@@ -135,11 +177,13 @@ mod wasm {
             details(name, self.runtime()?.inspect(name))
         }
 
+        fn is_built_in(&self, name: &str) -> bool {
+            self.builtin.get().into_iter().flatten().any(|image| is_same(&image.name, name))
+        }
+
         pub(crate) fn remove(&self, name: &str) -> Result<(), Status> {
-            if self.builtin.get().into_iter().flatten().any(|image| is_same(&image.name, name))
-                && self.runtime()?.list().iter().all(|image| !is_same(&image.name, name))
-            {
-                return Err(Status::bad_request(format!("image {name:?} is built into the program")));
+            if self.is_built_in(name) && self.runtime()?.list().iter().all(|image| !is_same(&image.name, name)) {
+                return Err(built_in(name));
             }
             let mut outcome = Err(no_store());
             for runtime in self.all() {
@@ -163,6 +207,10 @@ mod wasm {
             imports: found.inspection.imports,
             compiled_size: found.compiled_size,
         })
+    }
+
+    fn built_in(name: &str) -> Status {
+        Status::bad_request(format!("image {name:?} is built into the program"))
     }
 
     fn not_found(name: &str) -> Status {
@@ -273,6 +321,10 @@ impl Images {
         Vec::new()
     }
 
+    pub(crate) async fn load<A>(&self, name: &str, _archive: A) -> Result<ImageRecord, Status> {
+        Err(no_docker(name))
+    }
+
     pub(crate) fn import(&self, _name: &str, _bytes: &[u8]) -> Result<ImageRecord, Status> {
         Err(no_store())
     }
@@ -330,6 +382,9 @@ impl ImageDirectory {
     ///
     /// When the name is no image name, the bytes are no WebAssembly, or the disk fails.
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, crate::Error> {
+        if is_archive(bytes) {
+            return Err(no_docker(name).into());
+        }
         #[cfg(feature = "wasm")]
         return Ok(self.store.import(name, bytes).map(wasm::record).map_err(|error| wasm::refused(&error))?);
         #[cfg(not(feature = "wasm"))]
@@ -382,6 +437,27 @@ impl ImageDirectory {
     }
 }
 
+/// Why an archive is not taken in.
+fn no_docker(name: &str) -> Status {
+    Status::bad_request(format!(
+        "the file for image {name:?} is an archive of containers' images: only a cluster that runs with a Docker Engine takes one"
+    ))
+}
+
 fn no_store() -> Status {
     Status::failure(503, Some(Reason::ServiceUnavailable), "this process has no node that keeps images")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_is_told_from_webassembly_by_its_beginning() {
+        let mut tar = vec![0; 512];
+        tar[..13].copy_from_slice(b"manifest.json");
+        tar[257..262].copy_from_slice(b"ustar");
+        assert!(is_archive(&tar) && is_archive(&[0x1f, 0x8b, 8, 0]));
+        assert!(!is_archive(b"\0asm\x01\0\0\0") && !is_archive(b"(module)") && !is_archive(b""));
+    }
 }

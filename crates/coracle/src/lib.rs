@@ -67,6 +67,7 @@ mod node;
 mod peers;
 mod presence;
 mod process;
+mod quorum;
 mod recovery;
 #[cfg(feature = "wasm")]
 mod registries;
@@ -83,13 +84,17 @@ pub use audit::AuditOptions;
 pub use backup::{BackupSummary, inspect_backup, restore_backup};
 pub use builder::{ClusterBuilder, ClusterClock, Image};
 pub use cluster::{Cluster, ClusterMember, ClusterResult, MemberStatus, object_path};
+#[cfg(feature = "docker")]
+pub use data_plane::help_host_network;
 pub use error::{Error, ErrorKind};
 pub use images::{ImageDetails, ImageDirectory, ImageRecord};
 pub use limits::Limits;
+#[cfg(feature = "docker")]
+pub use recovery::delete_container_files;
 pub use recovery::{Recovered, delete_data, recover, rotate_keys};
 #[cfg(feature = "wasm")]
 pub use registries::{Registries, push_image};
-pub use seat::last_address;
+pub use seat::{last_address, last_members};
 pub use tls::CertificateRequest;
 
 /// What opens a backup.

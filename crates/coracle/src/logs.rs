@@ -109,18 +109,27 @@ impl LogStore {
         self.change(id, |log| log.ended = false);
     }
 
-    /// When the last thing that is kept of an instance was written.
-    pub(crate) fn written_until(&self, id: &ContainerId) -> Option<Timestamp> {
+    /// When the last thing was written that is kept of one of an instance's outputs.
+    pub(crate) fn written_until(&self, id: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let shared = self.instances(&id.pod, &id.container)?;
         let instances = lock(&shared);
         let log = instances.get(&id.instance)?;
-        let unfinished = log.unfinished.values().map(|(at, _)| *at);
-        log.lines.back().map(|line| line.at).into_iter().chain(unfinished).max()
+        let unfinished = log.unfinished.get(&(stream as u8)).map(|(at, _)| *at);
+        let whole = log.lines.iter().filter(|line| line.stream == stream).map(|line| line.at);
+        // Of an output that is not among the lines, all that there was may have been dropped.
+        let dropped = || log.lines.front().filter(|_| log.first > 0).map(|line| line.at);
+        whole.chain(unfinished).max().or_else(dropped)
     }
 
     /// A container wrote something.
     pub(crate) fn append(&self, id: &ContainerId, stream: LogStream, bytes: &[u8], at: Timestamp) {
-        self.change(id, |log| log.append(stream, bytes, at));
+        self.change(id, |log| {
+            log.append(stream, bytes, at);
+            // What is read after the end, because the container ended while nobody read, has no other end.
+            if log.ended {
+                log.finish_lines();
+            }
+        });
     }
 
     /// A container ended: what it wrote is kept for a while.
@@ -271,12 +280,17 @@ impl InstanceLog {
     }
 
     fn end(&mut self, failed: bool) {
+        self.finish_lines();
+        self.ended = true;
+        self.failed = failed;
+    }
+
+    /// Nothing follows in the lines that are not whole.
+    fn finish_lines(&mut self) {
         for (stream, (at, line)) in std::mem::take(&mut self.unfinished) {
             let stream = if stream == LogStream::Stdout as u8 { LogStream::Stdout } else { LogStream::Stderr };
             self.push(Line { at, stream, text: line.into() });
         }
-        self.ended = true;
-        self.failed = failed;
     }
 
     fn push(&mut self, line: Line) {
@@ -407,6 +421,7 @@ fn load(directory: &Path) -> std::io::Result<BTreeMap<(Uid, String), Instances>>
 /// An instance of before the process was started again: it has ended, one way or another.
 fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
     let mut log = InstanceLog::default();
+    let mut tells_end = false;
     for line in BufReader::new(File::open(path)?).split(b'\n') {
         let line = line?;
         log.written += line.len() + 1;
@@ -418,7 +433,7 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
             "stdout" => LogStream::Stdout,
             "stderr" => LogStream::Stderr,
             "end" => {
-                log.failed = rest == b"failed";
+                (tells_end, log.failed) = (true, rest == b"failed");
                 continue;
             }
             _ => continue, // the torn end of a file
@@ -428,9 +443,10 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
             bytes.push(b'\n');
         }
         log.push(Line { at: Timestamp::parse(&at).unwrap_or_default(), stream, text: bytes.into() });
+        tells_end = false;
     }
     log.ended = true;
-    log.saved = Some((log.count(), true));
+    log.saved = Some((log.count(), tells_end));
     log.tell();
     Ok(log)
 }

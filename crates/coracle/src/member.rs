@@ -17,6 +17,8 @@ use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions};
 use coracle_network::DataPlane;
 use coracle_network::dialer::Turns;
 use coracle_network::dns::Upstream;
+#[cfg(target_os = "linux")]
+use coracle_network::host_network::Hands;
 use coracle_raft::{Config, MemberId};
 use coracle_store::{Store, StoreOptions};
 use tokio::net::TcpListener;
@@ -42,9 +44,10 @@ use crate::metrics::Metrics;
 use crate::node::Nodes;
 use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
-use crate::peers::{Network, Peers};
+use crate::peers::{Network, Peers, search};
 use crate::presence::Presence;
 use crate::process::{Access, Order, Process, Program, Standing};
+use crate::quorum::Quorum;
 use crate::seat::Seat;
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
@@ -53,6 +56,9 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
 
 /// What the members of a process share.
 pub(crate) struct Site {
+    /// Who changes the host's network for them.
+    #[cfg(target_os = "linux")]
+    pub(crate) hands: Arc<Hands>,
     pub(crate) settings: ClusterBuilder,
     pub(crate) identity: Arc<Identity>,
     pub(crate) directory: Option<DataDirectory>,
@@ -202,7 +208,8 @@ impl Member {
         };
         let plane = ControlPlane::new(site.clock.now(), plane_options, restored);
         // What the plane has before it heard of a leader is not everything that was acknowledged.
-        let (views, view) = watch::channel(Store::new(StoreOptions::default()).view());
+        let empty = Store::new(StoreOptions::default()).view();
+        let (views, view) = watch::channel(empty.clone());
         let (leads, leading) = watch::channel(false);
         let mut authenticator = Authenticator::new(Arc::clone(&site.identity.token_key));
         authenticator.allow(&site.identity.token, UserInfo::admin("admin"));
@@ -243,6 +250,7 @@ impl Member {
                 // Until the log has said which members are in the group.
                 alone: AtomicBool::new(false),
                 removed: AtomicBool::new(false),
+                quorum: Quorum::new(empty),
             },
             heartbeats: Heartbeats::default(),
             peers: Arc::clone(&site.peers),
@@ -295,6 +303,10 @@ impl Member {
         let doors = Doors { api: presence.certificate.config()?, network: site.peers.network().cloned() };
         if let Some(network) = &doors.network {
             network.serve(&process);
+            let named = site.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
+            let searching = search::search(Arc::clone(network), site.identity.short_name(), address, named);
+            self.spawn("the search for other members", searching);
+            self.spawn("the watch over the majority", Quorum::watch(Arc::clone(&process)));
         }
         let router = http::router(Arc::clone(&process));
         self.spawn("the API's socket", http::listen::serve(Arc::clone(&process), listener, doors, router));

@@ -71,6 +71,12 @@ impl Nodes {
         self.routes.read().expect("nothing panics while it holds the lock").get(&address).cloned()
     }
 
+    /// The address of a pod of this process, from before its containers start.
+    pub(crate) fn address_of(&self, pod: &Uid) -> Option<std::net::IpAddr> {
+        let routes = self.routes.read().expect("nothing panics while it holds the lock");
+        routes.iter().find(|(_, (_, owner))| owner == pod).map(|(address, _)| *address)
+    }
+
     /// A node is gone, and nobody has its addresses.
     fn forget(&self, node: &str) {
         self.runtimes.write().expect("nothing panics while it holds the lock").remove(node);

@@ -7,7 +7,9 @@ mod frame;
 mod network;
 mod passage;
 mod roster;
+pub(crate) mod search;
 pub(crate) mod snapshot;
+mod tied;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, RwLock};
@@ -16,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apiserver::NodeUsage;
 use coracle_engine::{MemberRecord, PeerMessage};
-use coracle_raft::{MemberId, SnapshotMark, Status};
+use coracle_raft::{MemberId, Membership, SnapshotMark, Status};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -79,10 +81,11 @@ impl Peers {
         self.network.get()
     }
 
-    /// The list of members is this now.
-    pub(crate) fn list(&self, records: Vec<MemberRecord>) {
+    /// The list of members is this now, and so is who is in consensus' group.
+    pub(crate) fn list(&self, records: Vec<MemberRecord>, group: &Membership) {
         if let Some(network) = self.network.get() {
             network.roster.update(records);
+            network.roster.regroup(group.members());
             network.connect_ahead();
         }
     }

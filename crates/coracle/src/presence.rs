@@ -3,16 +3,20 @@
 //! An address that changes gets a new certificate of the API server, and is written into the list of members.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_disk::DataDirectory;
 use coracle_engine::MemberRecord;
 use coracle_raft::MemberId;
+use coracle_store::View;
 
 use crate::Error;
 use crate::member::{Site, advertised};
 use crate::peers::Network;
 use crate::process::Process;
+use crate::seat::Seat;
 use crate::tls::ServerCertificate;
 
 /// How often the machine's addresses are looked at.
@@ -33,6 +37,8 @@ pub(crate) struct Presence {
     addresses: Vec<IpAddr>,
     pub(crate) certificate: Arc<ServerCertificate>,
     network: Option<Arc<Network>>,
+    /// The file that says whom this member knows, for the next start.
+    seat: Option<(DataDirectory, Seat)>,
 }
 
 impl Presence {
@@ -48,7 +54,8 @@ impl Presence {
         let authority = site.identity.authority.clone();
         let certificate = ServerCertificate::new(authority, &names(&addresses, listening, service))?;
         let network = site.peers.network().cloned();
-        Ok(Self { id, listening, service, addresses, certificate, network })
+        let seat = site.directory.clone().zip(site.seat.clone());
+        Ok(Self { id, listening, service, addresses, certificate, network, seat })
     }
 
     /// Keeps certificates and the list of members as the machine is, until the member stops.
@@ -71,6 +78,7 @@ impl Presence {
             }
             if self.network.is_some() {
                 self.tell(&process).await;
+                self.remember(&process.view());
             }
         }
     }
@@ -81,6 +89,19 @@ impl Presence {
         match self.certificate.renew(&names).and(own) {
             Ok(()) => tracing::info!(addresses = ?self.addresses, "the certificates were signed anew"),
             Err(error) => tracing::error!(%error, "the certificates cannot be signed anew"),
+        }
+    }
+
+    /// Keeps the list of members beside the log: a start that waits for the others says from it whom it misses.
+    fn remember(&mut self, view: &View) {
+        let Some((directory, seat)) = &mut self.seat else { return };
+        let members = MemberRecord::all(view);
+        if members.is_empty() || seat.members == members {
+            return;
+        }
+        seat.members = members;
+        if let Err(error) = seat.write(directory) {
+            tracing::warn!(%error, "the list of members is not kept beside the log");
         }
     }
 
@@ -126,15 +147,30 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
         return vec![listening];
     }
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    let mut addresses: Vec<IpAddr> = interfaces.iter().map(if_addrs::Interface::ip).filter(is_reachable).collect();
-    addresses.retain(|address| address.is_ipv4() || listening.is_ipv6());
+    let first = outgoing();
+    // A bridge that leads outside has the address that packets leave from. Any other one joins containers or virtual machines of this machine.
+    let leads_outside = |interface: &if_addrs::Interface| Some(interface.ip()) == first || !is_bridge(&interface.name);
+    let is_usable = |address: &IpAddr| is_reachable(address) && (address.is_ipv4() || listening.is_ipv6());
+    let (outside, inside): (Vec<_>, Vec<_>) = interfaces.iter().partition(|interface| leads_outside(interface));
+    let of = |interfaces: Vec<&if_addrs::Interface>| -> Vec<IpAddr> {
+        interfaces.into_iter().map(if_addrs::Interface::ip).filter(is_usable).collect()
+    };
+    let mut addresses = of(outside);
+    if addresses.is_empty() {
+        // The machine has bridges alone, and no way to elsewhere.
+        addresses = of(inside);
+    }
     addresses.sort_unstable();
     addresses.dedup();
-    let first = outgoing();
     // The one that packets leave from comes first, IPv4 before IPv6.
     addresses.sort_by_key(|address| (Some(*address) != first, address.is_ipv6()));
     addresses.truncate(ADDRESSES_MAX);
     addresses
+}
+
+/// Whether an interface joins others of this machine: Linux says so, and macOS names them so.
+fn is_bridge(interface: &str) -> bool {
+    interface.starts_with("bridge") || Path::new("/sys/class/net").join(interface).join("bridge").exists()
 }
 
 fn is_reachable(address: &IpAddr) -> bool {

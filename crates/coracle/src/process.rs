@@ -30,6 +30,7 @@ use crate::logs::LogStore;
 use crate::metrics::Metrics;
 use crate::node::Nodes;
 use crate::peers::Peers;
+use crate::quorum::{self, Quorum};
 use crate::tls::Authority;
 
 /// How long a read waits for a revision that the member has not reached (Kubernetes' own three seconds).
@@ -85,6 +86,8 @@ pub(crate) struct Standing {
     pub(crate) alone: AtomicBool,
     /// Whether this member was removed from the cluster.
     pub(crate) removed: AtomicBool,
+    /// Whether this member reaches a majority of its group.
+    pub(crate) quorum: Quorum,
 }
 
 /// The program that a member runs in, with all its members.
@@ -187,7 +190,7 @@ impl Process {
         let again = (waits && may_prove_itself(&request)).then(|| request.clone());
         if waits && again.is_none() {
             if let Err(status) = self.read().await {
-                return Answer::Response(status.into());
+                return self.answer_from_last(&request).unwrap_or_else(|| Answer::Response(status.into()));
             }
             waits = false;
         }
@@ -245,7 +248,7 @@ impl Process {
         serde_json::json!(usages)
     }
 
-    fn machine(&self, request: Request) -> RequestMachine {
+    pub(crate) fn machine(&self, request: Request) -> RequestMachine {
         RequestMachine::new(Arc::clone(&self.options), request, self.fork_rng())
             .with_heartbeats(self.heartbeats.clone())
     }
@@ -278,6 +281,7 @@ impl Process {
                 Ok(false) => Err(timed_out()),
                 Err(_) => Err(stopping()),
             },
+            why = self.standing.quorum.lost() => Err(quorum::refused(&why)),
             () = self.shutdown.cancelled() => Err(stopping()),
         }
     }
@@ -311,7 +315,7 @@ impl Process {
         let deadline = tokio::time::Instant::now() + PROPOSAL_WAIT;
         for _ in 0..LEADERS_TRIED_MAX {
             let settled = self.submit(transaction.clone()).await?;
-            match settled_by(settled, deadline).await {
+            match self.settled_by(settled, deadline).await {
                 Ok(None) => self.read().await?,
                 Ok(Some(outcome)) => return Ok(outcome),
                 Err(status) => return Err(status),
@@ -322,7 +326,7 @@ impl Process {
 
     pub(crate) async fn propose(&self, transaction: Transaction) -> Result<Result<Applied, Refused>, Status> {
         let settled = self.submit(transaction).await?;
-        settled_by(settled, tokio::time::Instant::now() + PROPOSAL_WAIT).await?.ok_or_else(no_leader)
+        self.settled_by(settled, tokio::time::Instant::now() + PROPOSAL_WAIT).await?.ok_or_else(no_leader)
     }
 
     /// Hands all of them over before it waits for the first: they share entries of the log, and their fsync.
@@ -335,7 +339,9 @@ impl Process {
         let mut outcomes = Vec::with_capacity(submitted.len());
         for settled in submitted {
             let outcome = match settled {
-                Ok(settled) => settled_by(settled, deadline).await.and_then(|outcome| outcome.ok_or_else(no_leader)),
+                Ok(settled) => {
+                    self.settled_by(settled, deadline).await.and_then(|outcome| outcome.ok_or_else(no_leader))
+                }
                 Err(status) => Err(status),
             };
             outcomes.push(outcome.map_or_else(Proposed::Unsettled, Proposed::Settled));
@@ -344,27 +350,42 @@ impl Process {
     }
 
     async fn submit(&self, transaction: Transaction) -> Result<oneshot::Receiver<Settled>, Status> {
+        if let Some(why) = self.standing.quorum.why() {
+            // Nothing may come about later that the client was told is refused.
+            return Err(quorum::refused(&why));
+        }
         let (reply, settled) = oneshot::channel();
         self.brain.send(Message::Submit(transaction, reply)).await.map_err(|_| stopping())?;
         Ok(settled)
     }
-}
 
-/// What became of a transaction; `None`: there was no leader to take it, and nothing was or will be done of it.
-async fn settled_by(
-    settled: oneshot::Receiver<Settled>,
-    deadline: tokio::time::Instant,
-) -> Result<Option<Result<Applied, Refused>>, Status> {
-    match tokio::time::timeout_at(deadline, settled).await {
-        Ok(Ok(Settled::Applied(outcome))) => Ok(Some(outcome)),
-        Ok(Ok(Settled::NotLeader)) => Ok(None),
-        Ok(Err(_)) => Err(stopping()),
-        Ok(Ok(Settled::Unknown)) | Err(_) => Err(timed_out()),
+    /// What became of a transaction; `None`: there was no leader to take it, and nothing was or will be done of it.
+    async fn settled_by(
+        &self,
+        settled: oneshot::Receiver<Settled>,
+        deadline: tokio::time::Instant,
+    ) -> Result<Option<Result<Applied, Refused>>, Status> {
+        let settled = tokio::select! {
+            biased;
+            settled = tokio::time::timeout_at(deadline, settled) => settled,
+            why = self.standing.quorum.lost() => return Err(quorum::unknown(&why)),
+        };
+        match settled {
+            Ok(Ok(Settled::Applied(outcome))) => Ok(Some(outcome)),
+            Ok(Ok(Settled::NotLeader)) => Ok(None),
+            Ok(Ok(Settled::Busy)) => Err(busy()),
+            Ok(Err(_)) => Err(stopping()),
+            Ok(Ok(Settled::Unknown)) | Err(_) => Err(timed_out()),
+        }
     }
 }
 
 fn timed_out() -> Status {
     Status::failure(504, Some(Reason::Timeout), "Timeout: request did not complete within the allotted timeout")
+}
+
+fn busy() -> Status {
+    unavailable("too many changes wait to be written, or this member's disk does not answer; try again later")
 }
 
 fn no_leader() -> Status {

@@ -159,3 +159,15 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     coracle_disk::delete_data(directory).map_err(Error::from)
 }
+
+/// Deletes what containers left in a cluster's data directory: they write as users whose files this process may not delete. The Docker Engine
+/// at this socket does it then. The cluster must not run.
+///
+/// # Errors
+///
+/// When the Engine cannot be reached, or says why something stays.
+#[cfg(feature = "docker")]
+pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
+    let removed = coracle_runtime_docker::remove_files(socket.to_owned(), directory.join("docker")).await;
+    removed.map_err(|why| Error::new(ErrorKind::DataDirectory, format!("the files of containers stay: {why}")))
+}

@@ -205,14 +205,13 @@ pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
 }
 
 fn docker_logins(image: &str) -> Vec<Login> {
-    let mut logins = Vec::new();
-    if let Some(text) = docker_config().and_then(|path| std::fs::read(path).ok()) {
-        let mut keyring = Keyring::default();
-        if let Err(error) = keyring.add_docker_config(&text) {
-            tracing::warn!(error, "docker's configuration is not what it should be");
-        }
-        logins = keyring.logins(image);
+    // Without the file there is no credential helper either, and most users have no file.
+    let Some(text) = docker_config().and_then(|path| std::fs::read(path).ok()) else { return Vec::new() };
+    let mut keyring = Keyring::default();
+    if let Err(error) = keyring.add_docker_config(&text) {
+        tracing::warn!(error, "docker's configuration is not what it should be");
     }
+    let mut logins = keyring.logins(image);
     let Ok(canonical) = canonical_image_name(image) else { return logins };
     let registry = canonical.split('/').next().unwrap_or_default();
     let server = if registry == "docker.io" { DOCKER_HUB } else { registry };

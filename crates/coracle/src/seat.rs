@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use coracle_disk::DataDirectory;
-use coracle_engine::MemberRecord;
+use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub(crate) struct Seat {
     pub(crate) name: String,
     /// Whether it joined a cluster that others had founded.
     pub(crate) joined: bool,
-    /// The list of members as it was when this one joined: where it is first asked for a state.
+    /// The list of members as this one knew it last.
     pub(crate) members: Vec<MemberRecord>,
     /// Where it listened last.
     pub(crate) listen: Option<SocketAddr>,
@@ -72,6 +72,17 @@ impl Seat {
 /// When the directory cannot be read, or says it in a way of a newer version.
 pub fn last_address(directory: &Path) -> Result<Option<SocketAddr>, Error> {
     Ok(Seat::read(directory)?.and_then(|seat| seat.listen))
+}
+
+/// The other members that the member of a data directory knew last, each as `NAME (ADDRESS:PORT)`.
+///
+/// # Errors
+///
+/// When the directory cannot be read, or says it in a way of a newer version.
+pub fn last_members(directory: &Path) -> Result<Vec<String>, Error> {
+    let Some(seat) = Seat::read(directory)? else { return Ok(Vec::new()) };
+    let others = seat.members.iter().filter(|record| record.id != seat.id && record.wants != Wants::Removed);
+    Ok(others.map(|record| format!("{} ({})", record.name, record.addresses.join(", "))).collect())
 }
 
 #[derive(Deserialize)]

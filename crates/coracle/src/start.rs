@@ -9,6 +9,9 @@ use coracle_api::ObjectKey;
 use coracle_api::resources::{NAMESPACES, SERVICES};
 use coracle_base::{Rng, Timestamp};
 use coracle_disk::{DataDirectory, Life, has_log};
+use coracle_engine::MemberRecord;
+#[cfg(target_os = "linux")]
+use coracle_network::host_network::Hands;
 use coracle_node::NodeConfig;
 use coracle_raft::MemberId;
 use coracle_store::View;
@@ -79,8 +82,18 @@ pub(crate) async fn start(options: ClusterBuilder) -> Result<Cluster, Error> {
     };
     let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
     let addresses = listeners.iter().map(|(id, (_, address))| (*id, *address)).collect();
+    #[cfg(target_os = "linux")]
+    let hands = {
+        #[cfg(feature = "docker")]
+        let helpers = docker::helpers(&options, &identity);
+        #[cfg(not(feature = "docker"))]
+        let helpers = None;
+        Arc::new(Hands::new(helpers))
+    };
     let (orders, taken) = mpsc::channel(ORDERS_MAX);
     let site = Arc::new(Site {
+        #[cfg(target_os = "linux")]
+        hands,
         settings: options,
         identity: Arc::new(identity),
         directory,
@@ -133,9 +146,12 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
     Ok(cluster)
 }
 
-/// What the bootstrap makes last: once it is there the cluster can be used.
+/// Whether the bootstrap has made what members and nodes read once at their start: with that the cluster can be used. The list of members is
+/// written after the first start. From then on a user may have deleted the Service of the cluster's DNS.
 pub(crate) fn is_bootstrapped(view: &View) -> bool {
-    view.object(&ObjectKey::new(SERVICES, "default", "kubernetes")).is_some()
+    let has_service = |namespace, name| view.object(&ObjectKey::new(SERVICES, namespace, name)).is_some();
+    has_service("default", "kubernetes")
+        && (has_service("kube-system", "kube-dns") || !MemberRecord::all(view).is_empty())
         && view.object(&ObjectKey::new(NAMESPACES, "", "default")).is_some()
 }
 
@@ -226,13 +242,13 @@ async fn take_seat(
     // A seat without keys was asked for, and the answer did not get to the disk.
     let found = Seat::read(directory.path())?.filter(|_| life == Life::Known);
     let mut seat = match (found, &options.join) {
-        (Some(seat), Some(_)) if !seat.joined => {
-            return Err(Error::new(ErrorKind::Invalid, own_cluster(directory)));
+        (Some(_), Some(join)) if !join.is_for(directory) => {
+            return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
         }
         (Some(seat), _) => seat,
         (None, Some(join)) => {
             if life == Life::Known {
-                return Err(Error::new(ErrorKind::Invalid, own_cluster(directory)));
+                return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
             }
             join::join(join, directory, name_of(options, MemberId(1)), address).await?
         }
@@ -255,8 +271,8 @@ async fn make_fake_nodes(options: &ClusterBuilder, process: &Process) -> Result<
     Ok(())
 }
 
-fn own_cluster(directory: &DataDirectory) -> String {
-    format!("{} holds a cluster of its own: join with an empty directory", directory.path().display())
+fn other_cluster(directory: &DataDirectory) -> String {
+    format!("{} holds a member of another cluster: join with an empty directory", directory.path().display())
 }
 
 fn random_seed() -> Result<u64, Error> {

@@ -1,24 +1,34 @@
 //! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
+use axum::extract::ws::Message;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, Reason, Status, Uid};
 use coracle_apiserver::{LogOptions, SessionStreams, TunnelSpec};
-use coracle_network::tunnel::{port_forward, proxy, session};
+use coracle_network::tunnel::{self, port_forward, proxy, session};
 use coracle_node::runtime::{SessionKind, SessionSpec};
 use coracle_raft::MemberId;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use http::Response;
 use http::request::Parts;
 use serde_json::Value;
 
+use crate::http::Outside;
 use crate::http::fair::StreamPlace;
 use crate::logs::{Instance, LogQuery, LogStore};
 use crate::peers::Network;
 use crate::process::Process;
+
+/// What is spoken in a WebSocket with a log: its bytes, or for browsers text. A client that names nothing gets bytes.
+const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
+const BASE64_LOG: &str = "base64.binary.k8s.io";
 
 /// Joins a client to what its request turned into. The body is that of a request to be passed on.
 pub(crate) async fn respond(
@@ -32,7 +42,11 @@ pub(crate) async fn respond(
     let place = place.map(|place| place as _);
     match tunnel {
         TunnelSpec::Log { pod: (namespace, name, uid), container, options, .. } => {
-            log(process, &namespace, &name, &uid, &container, options)
+            let log = log(process, &namespace, &name, &uid, &container, options)?;
+            match websocket {
+                Some(websocket) => in_messages(websocket, log, process.access.requests.limits().stall, place),
+                None => Ok(text(log)),
+            }
         }
         TunnelSpec::PortForward { node, pod: (_, name, uid), ports } => {
             let target = port_forward::Target { plane: plane(), node, name, uid, place };
@@ -45,7 +59,8 @@ pub(crate) async fn respond(
             session::respond(session::Target { plane: plane(), node, session, place }, websocket, parts).await
         }
         TunnelSpec::Proxy { namespace, resource, name, port, https, .. } => {
-            let target = proxy::Target { namespace, resource, name, port, https };
+            let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
+            let target = proxy::Target { namespace, resource, name, port, https, client, place };
             proxy::respond(&process.data_plane, target, parts, body).await
         }
         _ => Err(Status::failure(501, Some(Reason::ServiceUnavailable), "this stream is not served yet")),
@@ -71,7 +86,7 @@ fn log(
     uid: &Uid,
     container: &str,
     options: LogOptions,
-) -> Result<Response<Body>, Status> {
+) -> Result<Body, Status> {
     let previous = options.previous;
     let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
     if query.instance == Instance::Previous && is_waiting(process, namespace, name, container) {
@@ -83,7 +98,7 @@ fn log(
             let message = format!("previous terminated container {container:?} in pod {name:?} not found");
             return Err(Status::bad_request(message));
         }
-        return Ok(text(Body::empty())); // it has not written anything yet
+        return Ok(Body::empty()); // it has not written anything yet
     };
     let shutdown = process.shutdown.clone();
     let pieces = stream::unfold((reader, shutdown), |(mut reader, shutdown)| async move {
@@ -93,7 +108,24 @@ fn log(
         };
         Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
     });
-    Ok(text(Body::from_stream(pieces)))
+    Ok(Body::from_stream(pieces))
+}
+
+/// A log over a WebSocket. The first message is empty: there is a log.
+fn in_messages(
+    websocket: WebSocketUpgrade,
+    log: Body,
+    stall: Duration,
+    place: tunnel::Place,
+) -> Result<Response<Body>, Status> {
+    let (websocket, protocol) = tunnel::agree(websocket, &LOG_PROTOCOLS)?;
+    let message = move |piece: Bytes| match protocol {
+        BASE64_LOG => Message::Text(STANDARD.encode(piece).into()),
+        _ => Message::Binary(piece),
+    };
+    let pieces = log.into_data_stream().filter_map(|piece| std::future::ready(piece.ok()));
+    let messages = stream::iter([Bytes::new()]).chain(pieces).map(message);
+    Ok(tunnel::tell(websocket, messages, stall, place))
 }
 
 fn text(body: Body) -> Response<Body> {

@@ -3,6 +3,8 @@
 
 mod roles;
 
+use std::net::Ipv4Addr;
+
 use coracle_api::resources::{
     ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, RUNTIME_CLASSES, SERVICES,
 };
@@ -61,7 +63,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
         "spec": {"controller": "coracle.dev/ingress"},
     });
     add(INGRESS_CLASSES, "", class);
-    let first = u32::from(options.service_network) + 1;
+    let first = Ipv4Addr::from(u32::from(options.service_network) + 1);
     add(
         SERVICES,
         "default",
@@ -69,13 +71,13 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
             "kind": "Service", "apiVersion": "v1",
             "metadata": {"name": "kubernetes", "labels": {"component": "apiserver", "provider": "kubernetes"}},
             "spec": {
-                "clusterIP": std::net::Ipv4Addr::from(first).to_string(),
+                "clusterIP": first,
                 "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": api_port(options)}],
                 "sessionAffinity": "None", "type": "ClusterIP",
             },
         }),
     );
-    endpoints(options, &mut add);
+    endpoints(options, first, &mut add);
     objects
 }
 
@@ -102,26 +104,24 @@ fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
         },
     });
     if !is_taken && options.service_prefix <= DNS_PREFIX_MAX {
-        object["spec"]["clusterIP"] = std::net::Ipv4Addr::from(address).to_string().into();
+        object["spec"]["clusterIP"] = Ipv4Addr::from(address).to_string().into();
     }
     (key, object)
 }
 
-/// Where the Service leads: the address that clients reach this server by. Without a listening socket there is none.
-fn endpoints(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str, Value)) {
-    let Some((host, _)) = options.advertise.rsplit_once(':') else { return };
-    // An Endpoints object may not hold a loopback address; what dials for pods knows the API server by its Service instead.
-    if host.parse::<std::net::Ipv4Addr>().map_or(true, |address| address.is_loopback() || address.is_unspecified()) {
+/// Where the Service leads: to the Service's own address, which every node answers for. The addresses of members change, some members have
+/// loopback alone, which an Endpoints object may not hold, and each member answers. Without a listening socket there are no endpoints.
+fn endpoints(options: &ServerOptions, address: Ipv4Addr, add: &mut impl FnMut(GroupResource, &str, Value)) {
+    if options.advertise.is_empty() {
         return;
     }
-    let port = api_port(options);
     add(
         ENDPOINTS,
         "default",
         json!({
             "kind": "Endpoints", "apiVersion": "v1",
             "metadata": {"name": "kubernetes", "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-            "subsets": [{"addresses": [{"ip": host}], "ports": [{"name": "https", "port": port, "protocol": "TCP"}]}],
+            "subsets": [{"addresses": [{"ip": address}], "ports": [{"name": "https", "port": 443, "protocol": "TCP"}]}],
         }),
     );
     add(
@@ -131,12 +131,41 @@ fn endpoints(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str, 
             "kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1",
             "metadata": {"name": "kubernetes", "labels": {"kubernetes.io/service-name": "kubernetes"}},
             "addressType": "IPv4",
-            "endpoints": [{"addresses": [host], "conditions": {"ready": true}}],
-            "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
+            "endpoints": [{"addresses": [address], "conditions": {"ready": true}}],
+            "ports": [{"name": "https", "port": 443, "protocol": "TCP"}],
         }),
     );
 }
 
 fn api_port(options: &ServerOptions) -> u16 {
     options.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(6443)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The endpoints and the slices that a server with this address wants, as JSON.
+    fn endpoints_of(advertise: &str) -> Vec<Value> {
+        let options = ServerOptions { advertise: advertise.into(), ..ServerOptions::default() };
+        let objects = wanted(&options).into_iter();
+        let found = objects.filter(|(key, _)| [ENDPOINTS, ENDPOINT_SLICES].contains(&key.resource));
+        found.map(|(_, object)| object).collect()
+    }
+
+    #[test]
+    fn the_endpoint_of_the_api_is_its_services_own_address_whatever_the_members_have() {
+        let [endpoints, slice] = endpoints_of("127.0.0.1:16443").try_into().unwrap();
+        assert_eq!(endpoints["subsets"][0]["addresses"], json!([{"ip": "10.43.0.1"}]));
+        assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.43.0.1"]));
+        assert_eq!(
+            (&endpoints["subsets"][0]["ports"][0]["port"], &slice["ports"][0]["port"]),
+            (&json!(443), &json!(443))
+        );
+    }
+
+    #[test]
+    fn a_server_without_a_socket_has_no_endpoints() {
+        assert!(endpoints_of("").is_empty());
+    }
 }

@@ -2,7 +2,7 @@
 
 mod propose;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::leader::Leader;
 use crate::members::{MEMBERS, MemberRecord, Wants};
 use crate::{Input, Output, PeerMessage, Settled};
 
-use propose::{Batch, Pending};
+use propose::{Batch, Queue};
 
 /// What sets the number of a start apart from all else that is drawn from its seed.
 const BOOT: u64 = 0xb007;
@@ -86,7 +86,7 @@ pub struct ControlPlane {
     leading: Option<u64>,
     next_action: u64,
     /// What waits to be proposed here, or to be forwarded.
-    pending: VecDeque<Pending>,
+    pending: Queue,
     batches: BTreeMap<raft::ProposalId, Batch>,
     next_batch: u64,
     forwards: Forwards,
@@ -141,7 +141,7 @@ impl ControlPlane {
             leader: None,
             leading: None,
             next_action: 0,
-            pending: VecDeque::new(),
+            pending: Queue::default(),
             batches: BTreeMap::new(),
             next_batch: 0,
             forwards,
@@ -209,7 +209,9 @@ impl ControlPlane {
     pub fn next_wakeup(&self) -> Option<Instant> {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
         let look = (self.leader.is_some() && self.has_list()).then_some(self.next_look);
-        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup()].into_iter().flatten().min()
+        // What waits for the disk is told so when the disk does not answer, even where consensus needs no time.
+        let hangs = if self.pending.is_empty() { None } else { self.raft.hangs_from() };
+        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs].into_iter().flatten().min()
     }
 
     /// One step. It takes under a millisecond and never waits.

@@ -30,6 +30,8 @@ pub(crate) struct Forwards {
     boot: u64,
     next: u64,
     waiting: BTreeMap<u64, Waiting>,
+    /// How many bytes those have that the leader has said nothing of.
+    bytes: usize,
     recent: VecDeque<(u64, u64, Vec<Outcome>)>,
     applied: u64,
     settled: Vec<(ProposalId, Settled)>,
@@ -43,11 +45,21 @@ struct Waiting {
     since: Instant,
     /// Index, and place in the entry.
     place: Option<(u64, usize)>,
+    /// How many bytes of it may still be on their way.
+    bytes: usize,
 }
 
 impl Forwards {
     pub(crate) fn new(boot: u64) -> Self {
-        Self { boot, next: 0, waiting: BTreeMap::new(), recent: VecDeque::new(), applied: 0, settled: Vec::new() }
+        Self {
+            boot,
+            next: 0,
+            waiting: BTreeMap::new(),
+            bytes: 0,
+            recent: VecDeque::new(),
+            applied: 0,
+            settled: Vec::new(),
+        }
     }
 
     pub(crate) fn boot(&self) -> u64 {
@@ -56,6 +68,11 @@ impl Forwards {
 
     pub(crate) fn has_room(&self) -> bool {
         self.waiting.len() < WAITING_MAX
+    }
+
+    /// How many bytes are on their way to a leader.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Numbers what goes to the leader of a term.
@@ -69,7 +86,9 @@ impl Forwards {
         for (proposal, transaction) in transactions {
             let number = self.next;
             self.next += 1;
-            self.waiting.insert(number, Waiting { proposal, term, since: now, place: None });
+            let bytes = transaction.size();
+            self.bytes += bytes;
+            self.waiting.insert(number, Waiting { proposal, term, since: now, place: None, bytes });
             numbered.push((number, transaction));
         }
         numbered
@@ -84,6 +103,7 @@ impl Forwards {
             let Some(waiting) = self.waiting.get_mut(&number).filter(|waiting| waiting.term == term) else { continue };
             let position = usize::try_from(position).unwrap_or(usize::MAX);
             waiting.place = Some((index, position));
+            self.bytes -= std::mem::take(&mut waiting.bytes);
             if index > self.applied {
                 continue;
             }
@@ -171,6 +191,7 @@ impl Forwards {
 
     fn settle(&mut self, number: u64, settled: Settled) {
         if let Some(waiting) = self.waiting.remove(&number) {
+            self.bytes -= waiting.bytes;
             self.settled.push((waiting.proposal, settled));
         }
     }

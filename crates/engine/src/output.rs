@@ -14,6 +14,9 @@ pub enum Settled {
     /// Nobody leads, or the lead was lost before the proposal was applied: nothing was done, and nothing will be. It can be tried
     /// again.
     NotLeader,
+    /// Too much waits here already, or this member's disk does not answer: nothing was done, and nothing will be. It can be tried again later,
+    /// or at another member.
+    Busy,
     /// Whether it was applied cannot be told: the leader was gone before it said so, or this member was too late.
     Unknown,
 }

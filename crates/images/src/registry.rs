@@ -5,9 +5,10 @@
 mod artifact;
 mod error;
 mod fetch;
-mod identity;
 mod layer;
 mod push;
+mod token;
+mod visitor;
 mod zstd;
 
 use std::collections::BTreeMap;

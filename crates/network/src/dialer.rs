@@ -368,14 +368,15 @@ fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
     let address = match end {
         End::Node => return None,
         End::Address(address) => *address,
-        End::Pod(pod) => own_address(&plane.view(), pod)?,
+        End::Pod(pod) => own_address(plane, &plane.view(), pod)?,
     };
     Some(SocketAddr::new(address, 0))
 }
 
-/// The address of a pod, once it is known.
-fn own_address(view: &View, pod: &Uid) -> Option<IpAddr> {
-    view.by_uid(pod)?.attribute("status.podIP").parse().ok()
+/// The address of a pod. A pod that connects as soon as it starts does so before its status says the address.
+fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
+    let told = view.by_uid(pod).and_then(|object| object.attribute("status.podIP").parse().ok());
+    told.or_else(|| plane.pods.address_of(pod))
 }
 
 /// The Service of the API server leads to its socket.

@@ -3,7 +3,8 @@
 //!
 //! One nftables table redirects what goes into the cluster to sockets of this process, which asks the Dialer; two routes lead the ranges
 //! here. Both are ours alone, are put back when another program removes them, and go with the process. One process a host (a network namespace)
-//! has them; others, and those without the privilege, say so in a condition of their node, and all else works.
+//! has them; others say so in a condition of their node, and all else works. The process itself needs no privilege: where it has none, a
+//! helper changes the network for it ([`Hands`]).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +26,15 @@ use crate::dialer::{Protocol, Service};
 use crate::{DataPlane, Range};
 
 mod fences;
+mod hands;
 mod redirected;
 mod ruleset;
 mod tools;
 mod tracking;
 
 use fences::Unfenced;
+use hands::Order;
+pub use hands::{Hands, Helpers, Starting, help};
 use redirected::Sockets;
 use ruleset::{Plan, ruleset};
 
@@ -50,9 +54,9 @@ const CONDITION: &str = "coracle.dev/HostNetwork";
 struct Refusal(&'static str, String);
 
 /// Holds the host's network until the member stops. Where it cannot be had, a condition of the node says why, and it is tried again.
-pub async fn hold(plane: Arc<DataPlane>) {
+pub async fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) {
     let unfenced = Unfenced::new(&plane);
-    let mut host = HostNetwork { plane, known: BTreeMap::new(), told: None, unfenced };
+    let mut host = HostNetwork { plane, hands, known: BTreeMap::new(), told: None, unfenced };
     host.run().await;
 }
 
@@ -76,6 +80,8 @@ pub async fn leave_alone(plane: Arc<DataPlane>) {
 #[derive(Debug)]
 struct HostNetwork {
     plane: Arc<DataPlane>,
+    /// Who changes the network.
+    hands: Arc<Hands>,
     /// Where datagrams for addresses with a port of their own come in.
     known: Known,
     /// The condition that was told last.
@@ -87,13 +93,7 @@ impl HostNetwork {
     async fn run(&mut self) {
         let shutdown = self.plane.shutdown.clone();
         loop {
-            let Refusal(reason, message) = match acquire() {
-                Ok(lock) => match self.hold(lock).await {
-                    Ok(()) => return,
-                    Err(refusal) => refusal,
-                },
-                Err(refusal) => refusal,
-            };
+            let Err(Refusal(reason, message)) = self.try_hold().await else { return };
             let view = self.plane.view();
             self.unfenced.tell(&view, &message).await;
             drop(view);
@@ -105,22 +105,37 @@ impl HostNetwork {
         }
     }
 
+    /// Has the network until the member stops (`Ok`) or it cannot be had.
+    async fn try_hold(&mut self) -> Result<(), Refusal> {
+        // No helper is started in vain, and nobody has the lock who may turn out to be of no use.
+        drop(acquire()?);
+        let ready = tokio::select! {
+            ready = self.hands.ready() => ready,
+            () = self.plane.shutdown.cancelled() => return Ok(()),
+        };
+        ready.map_err(|why| Refusal("NoPrivilege", why))?;
+        let _lock = acquire()?;
+        let held = self.hold().await;
+        if held.is_ok() {
+            // Otherwise the helper is of use at the next try, or ends by itself.
+            self.hands.rest().await;
+        }
+        held
+    }
+
     /// Has the network until the member stops (`Ok`) or it cannot be kept.
-    async fn hold(&mut self, _lock: UnixListener) -> Result<(), Refusal> {
+    async fn hold(&mut self) -> Result<(), Refusal> {
         let failed = |error: io::Error| Refusal("RulesFailed", error.to_string());
         let sockets = Sockets::open().map_err(failed)?;
         let ports = sockets.ports().map_err(failed)?;
         let closed = self.plane.shutdown.child_token();
         let _guard = closed.clone().drop_guard();
-        tokio::spawn(sockets.serve(Arc::clone(&self.plane), closed.clone()));
+        tokio::spawn(sockets.serve(Arc::clone(&self.plane), Arc::clone(&self.hands), closed.clone()));
         let kept = self.keep(ports, &closed).await;
-        for range in ranges(&self.plane) {
-            if let Err(error) = tools::remove_route(range).await {
-                tracing::debug!(%error, "a route is not removed");
+        for order in ranges(&self.plane).into_iter().map(Order::Leave).chain([Order::Remove]) {
+            if let Err(error) = self.hands.carry_out(order).await {
+                tracing::debug!(%error, "something of the host's network is not removed");
             }
-        }
-        if let Err(error) = tools::remove().await {
-            tracing::debug!(%error, "the table is not removed");
         }
         kept
     }
@@ -148,19 +163,21 @@ impl HostNetwork {
                 return Err(Refusal("RangeInUse", message));
             }
             let is_there = match &applied {
-                Some((was, listed)) if *was == plan => tools::listed().await.is_ok_and(|now| now == *listed),
+                Some((was, listed)) if *was == plan => {
+                    self.hands.carry_out(Order::List).await.is_ok_and(|now| now == *listed)
+                }
                 _ => false,
             };
             if !is_there {
                 if applied.as_ref().is_some_and(|(was, _)| *was == plan) {
                     tracing::warn!("somebody changed the table inet coracle: it is put back");
                 }
-                tools::apply(&ruleset(&plan)).await.map_err(failed)?;
-                applied = Some((plan.clone(), tools::listed().await.map_err(failed)?));
+                self.hands.carry_out(Order::Apply(ruleset(&plan))).await.map_err(failed)?;
+                applied = Some((plan.clone(), self.hands.carry_out(Order::List).await.map_err(failed)?));
             }
             if !tools::are_led(&routes, &plan.cluster) {
                 for range in &plan.cluster {
-                    tools::add_route(*range).await.map_err(failed)?;
+                    self.hands.carry_out(Order::Lead(*range)).await.map_err(failed)?;
                 }
             }
             self.tell(true, "Held", "the host and its containers reach Services and pods".into()).await;
@@ -218,26 +235,17 @@ impl HostNetwork {
     }
 }
 
-/// Why this process cannot have the host's network, as a sentence; `None` where it may change the network.
-pub fn missing() -> Option<String> {
-    (!tools::is_privileged()).then(no_privilege)
-}
-
-fn no_privilege() -> String {
-    "it takes root (CAP_NET_ADMIN) to lead containers and this machine to Services and pods by their addresses".into()
+/// The lock, which is had as long as the socket is there.
+fn lock() -> io::Result<UnixListener> {
+    UnixListener::bind_addr(&UnixAddress::from_abstract_name(LOCK)?)
 }
 
 fn acquire() -> Result<UnixListener, Refusal> {
-    if !tools::is_privileged() {
-        return Err(Refusal("NoPrivilege", no_privilege()));
-    }
-    let failed = |error: io::Error| Refusal("RulesFailed", error.to_string());
-    let address = UnixAddress::from_abstract_name(LOCK).map_err(failed)?;
-    UnixListener::bind_addr(&address).map_err(|error| match error.kind() {
+    lock().map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => {
             Refusal("HeldByAnotherProcess", "another process of this host has the host's network".into())
         }
-        _ => failed(error),
+        _ => Refusal("RulesFailed", error.to_string()),
     })
 }
 

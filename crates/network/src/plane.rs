@@ -63,6 +63,9 @@ pub trait Pods: Debug + Send + Sync {
     /// The node and the uid of the pod of this process that has an address.
     fn pod_at(&self, address: IpAddr) -> Option<(String, Uid)>;
 
+    /// The address of a pod of this process, which the pod's status has only later.
+    fn address_of(&self, pod: &Uid) -> Option<IpAddr>;
+
     /// Whether a node belongs to a member on another machine.
     fn is_elsewhere(&self, node: &str) -> bool;
 

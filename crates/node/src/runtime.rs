@@ -502,10 +502,10 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         self.log(container, stream, bytes);
     }
 
-    /// When the last thing that is kept of a container's output was written: who reads the output of a container that ran before this
+    /// When the last thing was written that is kept of one of a container's outputs: who reads the output of a container that ran before this
     /// process goes on behind it.
-    fn logged_until(&self, container: &ContainerId) -> Option<Timestamp> {
-        let _ = container;
+    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
+        let _ = (container, stream);
         None
     }
 

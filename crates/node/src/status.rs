@@ -151,9 +151,12 @@ impl StatusParts<'_> {
             _ => (reasons::CONTAINERS_NOT_READY, names("unready", &not_ready)),
         };
         let ready = if containers_ready.0.is_empty() { self.readiness_gates() } else { containers_ready.clone() };
-        let mut set = |kind, (reason, message): (&'static str, String), holds: bool| {
+        let mut set = |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
             let before = conditions.iter_mut().find(|condition| condition.kind == kind);
-            let since = before.as_ref().filter(|before| before.holds == holds).map_or(now, |before| before.since);
+            let is_readiness = holds && matches!(kind, "Ready" | "ContainersReady");
+            let paused = |since| is_readiness && self.restarted_between(since, now);
+            let same = before.as_ref().filter(|before| before.holds == holds && !paused(before.since));
+            let since = same.map_or(now, |before| before.since);
             let explained = !reason.is_empty() || before.as_ref().is_some_and(|before| before.explained);
             let condition = Condition { kind, holds, reason, message, since, explained };
             match before {
@@ -166,6 +169,15 @@ impl StatusParts<'_> {
         set("Ready", ready.clone(), ready.0.is_empty());
         set("ContainersReady", containers_ready.clone(), containers_ready.0.is_empty());
         set("PodScheduled", holds, true);
+    }
+
+    /// Whether a container began between the time since when the pod is ready and now. Then the pod was not ready for a moment, which a
+    /// container that listens at once leaves no time to report. A time that was read back from the API has whole seconds, so these count.
+    fn restarted_between(&self, ready: Timestamp, now: Timestamp) -> bool {
+        let counted = self.containers.iter().filter(|container| matches!(container.role, Role::Main | Role::Sidecar));
+        let mut begun = counted.filter_map(|container| container.running_since);
+        // After the clock was set back a container may have begun later than now.
+        begun.any(|began| began.truncate_to_secs() > ready.truncate_to_secs() && began <= now)
     }
 
     /// `Ready` waits for the conditions of `spec.readinessGates`, which others set.

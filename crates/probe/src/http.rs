@@ -16,7 +16,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
-use tokio_util::compat::FuturesAsyncReadCompatExt as _;
+use tokio_rustls::client::TlsStream;
+use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 
 use crate::{Connect, authority, open, rooted};
 
@@ -68,9 +69,13 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>, authority: 
     send(secure(stream, name).await.map_err(Failed::Transport)?, request).await
 }
 
-/// TLS with any server: a probe checks no certificate.
+/// TLS with any server, whose certificate is not checked. A name is told to the server, an address is not.
+///
+/// # Errors
+///
+/// When the other end speaks no TLS, or none that is understood here.
 #[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
-async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<impl AsyncRead + AsyncWrite + Unpin, String> {
+pub async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<TlsStream<Compat<ByteStream>>, String> {
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use coracle_node::runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
 
+pub use self::http::secure;
+
 /// Opens a connection to a port: of the pod, or of another host where one is named.
 pub trait Connect: Send + Sync {
     /// Opens it.

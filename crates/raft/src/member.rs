@@ -2,6 +2,7 @@
 
 mod election;
 mod guard;
+mod hanging;
 mod io;
 mod ready;
 
@@ -51,6 +52,8 @@ pub struct Member {
     next_persist: PersistId,
     /// The raft crate's number of what each batch holds.
     persisting: VecDeque<(PersistId, u64)>,
+    /// The first of these, and since when it is the first.
+    awaited: Option<(PersistId, Instant)>,
     /// A snapshot that another member sent is being made durable: nothing behind it is applied before.
     installing: Option<(PersistId, u64)>,
     /// The hard state, and what of it was handed over to be made durable.
@@ -110,6 +113,7 @@ impl Member {
             next_tick,
             next_persist: PersistId(1),
             persisting: VecDeque::new(),
+            awaited: None,
             installing: None,
             hard_state: restored.hard_state,
             written: restored.hard_state,
@@ -208,6 +212,7 @@ impl Member {
         self.end_change();
         self.read(now);
         self.pin_election_timeout();
+        self.watch_disk(now);
         if self.node.store().take_wanted() {
             self.out.push(Output::SnapshotWanted);
         }

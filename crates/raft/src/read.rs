@@ -101,10 +101,11 @@ impl Reads {
         self.answered.extract_if(.., move |(index, _)| *index <= applied).map(|(_, (_, read))| read)
     }
 
-    /// The reads that have waited too long. Those that only wait for entries to be applied are not among them.
+    /// The reads that have waited too long, those among them that only wait for entries to be applied: where the disk hangs, none is.
     pub(crate) fn expired(&mut self, now: Instant) -> impl Iterator<Item = ReadId> {
         let late = move |(asked, _): &mut Asked| now.saturating_since(*asked) > READ_WAIT;
         let mut expired: Vec<Asked> = self.waiting.extract_if(.., late).collect();
+        expired.extend(self.answered.extract_if(.., |(_, read)| late(read)).map(|(_, read)| read));
         if let Some(round) = &mut self.round {
             expired.extend(round.reads.extract_if(.., late));
         }
@@ -112,5 +113,24 @@ impl Reads {
             self.round = None;
         }
         expired.into_iter().map(|(_, read)| read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_whose_entries_are_never_applied_ends_with_its_time() {
+        let mut reads = Reads::new((1, 1));
+        let asked = Instant::ZERO + Duration::from_secs(1);
+        assert!(reads.push(ReadId(1), asked));
+        let context = reads.due(asked, Duration::from_millis(100)).unwrap();
+        reads.answer(&context, 7);
+        assert_eq!(reads.possible(6).count(), 0);
+        assert_eq!(reads.expired(asked + READ_WAIT).count(), 0);
+        let expired: Vec<ReadId> = reads.expired(asked + READ_WAIT + Duration::from_millis(1)).collect();
+        assert_eq!(expired, [ReadId(1)]);
+        assert_eq!(reads.possible(7).count(), 0);
     }
 }

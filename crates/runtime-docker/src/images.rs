@@ -4,14 +4,23 @@ use std::time::{Duration, Instant};
 
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
+use bollard::errors::Error;
 use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions};
 use bytes::Bytes;
 use coracle_node::runtime::{FindingLogins, ImageError, ImageInfo, Login, PullPolicy, RuntimeKind};
 use futures_util::StreamExt as _;
 
+use self::origin::Origin;
 use crate::engine::{is_missing, sentence};
 use crate::sandbox_image;
+
+mod fetched;
+mod load;
+mod origin;
+
+pub(crate) use fetched::Fetched;
+pub(crate) use load::load;
 
 /// How long a pull may go without any news.
 const PROGRESS_WAIT: Duration = Duration::from_mins(1);
@@ -29,30 +38,44 @@ pub struct DockerImage {
     pub created: i64,
 }
 
-/// The image of this name, if Docker has it.
-pub(crate) async fn present(docker: &Docker, name: &str) -> Option<ImageInfo> {
-    let found = docker.inspect_image(name).await.ok()?;
-    Some(info(name, &found, None))
+/// The image of this name, if Docker has it and no registry has to be asked for it.
+pub(crate) async fn present(docker: &Docker, name: &str, policy: PullPolicy) -> Option<ImageInfo> {
+    let found = look(docker, name).await.ok()??;
+    suffices(docker, name, &found, policy).then(|| info(name, &found, None))
+}
+
+/// What Docker has under a name. It gets its tag, because Docker takes a word like `cafe` for the beginning of an id, too.
+async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error> {
+    match docker.inspect_image(&tagged(name)).await {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if is_missing(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether an image is used as it is: always, unless a registry may have a newer one. One that was built here is never asked for, so that
+/// nobody else's image of the same name takes its place.
+fn suffices(docker: &Docker, name: &str, found: &ImageInspect, policy: PullPolicy) -> bool {
+    policy != PullPolicy::Always || origin::of(name, found, &docker.client_version()) == Origin::Machine
 }
 
 /// Looks an image up, and pulls it where the policy asks for that, as these users and at last as nobody; `fetching` is called before, and
 /// says who else may be asked as.
 pub(crate) async fn pull(
     docker: &Docker,
+    known: &Fetched,
     image: &str,
     policy: PullPolicy,
     mut logins: Vec<Login>,
     fetching: impl FnOnce() -> FindingLogins,
 ) -> Result<ImageInfo, ImageError> {
-    let failed = |error: &bollard::errors::Error| ImageError::Pull(sentence(error));
-    if policy != PullPolicy::Always {
-        match docker.inspect_image(image).await {
-            Ok(found) => return Ok(info(image, &found, None)),
-            Err(error) if is_missing(&error) && policy == PullPolicy::Never => return Err(ImageError::NeverPull),
-            Err(error) if is_missing(&error) => {}
-            Err(error) => return Err(failed(&error)),
-        }
-    }
+    let failed = |error: &Error| ImageError::Pull(sentence(error));
+    let there = match look(docker, image).await {
+        Ok(Some(found)) if suffices(docker, image, &found, policy) => return Ok(info(image, &found, None)),
+        Ok(None) if policy == PullPolicy::Never => return Err(ImageError::NeverPull),
+        Ok(there) => there,
+        Err(error) => return Err(failed(&error)),
+    };
     logins.extend(fetching().await);
     let began = Instant::now();
     let mut fetched = Err(String::new());
@@ -63,8 +86,24 @@ pub(crate) async fn pull(
             break;
         }
     }
-    fetched.map_err(|error| ImageError::Pull(denied(image, error)))?;
-    let found = docker.inspect_image(image).await.map_err(|error| failed(&error))?;
+    if let Err(error) = fetched {
+        // Where the Engine does not say where an image came from, the registry's answer does.
+        let built = there.filter(|found| {
+            is_unknown(&error)
+                && origin::of(image, found, &docker.client_version()) == Origin::Unknown
+                && !found.id.as_deref().is_some_and(|id| known.has(id))
+        });
+        return match built {
+            Some(found) => Ok(info(image, &found, None)),
+            None => Err(ImageError::Pull(with_way_out(image, &denied(image, error)))),
+        };
+    }
+    let found = docker.inspect_image(&tagged(image)).await.map_err(|error| failed(&error))?;
+    if origin::of(image, &found, &docker.client_version()) == Origin::Unknown
+        && let Some(id) = &found.id
+    {
+        known.add(id);
+    }
     let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(info(image, &found, Some(took)))
 }
@@ -99,6 +138,20 @@ fn is_refusal(error: &str) -> bool {
     ["unauthorized", "denied", "no basic auth credentials", "authentication required"]
         .iter()
         .any(|word| error.contains(word))
+}
+
+/// Whether a registry does not know an image, as far as it tells somebody whom it did not let in.
+fn is_unknown(error: &str) -> bool {
+    is_refusal(error) || ["not found", "manifest unknown", "name unknown"].iter().any(|words| error.contains(words))
+}
+
+/// An error with what helps where no registry has the image.
+fn with_way_out(image: &str, error: &str) -> String {
+    if image.contains('@') {
+        // Nobody can build an image with a given digest.
+        return error.to_owned();
+    }
+    format!("{error}; an image that is built on this node needs no registry: `docker build -t {image} .`")
 }
 
 /// Why an image was not pulled. Docker says of some refusals only which word of HTTP was missing.
@@ -139,7 +192,7 @@ fn info(image: &str, found: &ImageInspect, took: Option<u64>) -> ImageInfo {
 
 /// Who an image runs as; empty: root.
 pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String> {
-    let found = docker.inspect_image(image).await.map_err(|error| sentence(&error))?;
+    let found = docker.inspect_image(&tagged(image)).await.map_err(|error| sentence(&error))?;
     Ok(found.config.and_then(|config| config.user).unwrap_or_default())
 }
 
@@ -167,32 +220,4 @@ pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_without_a_tag_is_that_of_the_latest() {
-        assert_eq!(tagged("web"), "web:latest");
-        assert_eq!(tagged("localhost:5000/web"), "localhost:5000/web:latest");
-        assert_eq!(tagged("localhost:5000/web:v1"), "localhost:5000/web:v1");
-        assert_eq!(tagged("web@sha256:ab"), "web@sha256:ab");
-    }
-
-    #[test]
-    fn a_refusal_is_called_one_whatever_the_registry_answered() {
-        let error = "Head \"http://localhost:5000/v2/web/manifests/v1\": no basic auth credentials";
-        let told = denied("localhost:5000/web:v1", error.into());
-        assert!(told.starts_with("pull access denied for localhost:5000/web:v1, ") && told.ends_with(error), "{told}");
-        let own = "pull access denied for web, repository does not exist or may require 'docker login'";
-        assert_eq!(denied("web:v1", own.into()), own);
-        assert_eq!(denied("web:v1", "connection refused".into()), "connection refused");
-    }
-
-    #[test]
-    fn an_images_id_is_its_digest_at_the_registry_where_it_has_one() {
-        let mut found = ImageInspect { id: Some("sha256:ab".into()), ..ImageInspect::default() };
-        assert_eq!(info("web:v1", &found, None).id, "sha256:ab");
-        found.repo_digests = Some(vec!["other@sha256:cd".into(), "web@sha256:ef".into()]);
-        assert_eq!(info("web:v1", &found, None).id, "web@sha256:ef");
-    }
-}
+mod tests;

@@ -6,6 +6,7 @@ use coracle_api::Uid;
 use coracle_node::runtime::{ContainerId, Sandbox};
 
 use crate::options::DockerOptions;
+use crate::owner::Owner;
 
 /// The cluster; containers of other clusters on the same Engine have another.
 pub(crate) const CLUSTER: &str = "coracle.dev/cluster";
@@ -33,6 +34,13 @@ fn of_node(options: &DockerOptions) -> Labels {
 pub(crate) fn of_network(options: &DockerOptions) -> Labels {
     let mut labels = of_node(options);
     labels.extend(options.owner().map(|owner| (OWNER.into(), owner.to_string())));
+    labels
+}
+
+/// The labels of what does something for this process (`machine.rs`). It belongs to no node: it may outlast the node's end for a moment.
+pub(crate) fn of_errand(cluster: &str) -> Labels {
+    let mut labels = Labels::from([(CLUSTER.into(), cluster.into()), (NODE.into(), String::new())]);
+    labels.extend(Owner::of_this_process().map(|owner| (OWNER.into(), owner.to_string())));
     labels
 }
 

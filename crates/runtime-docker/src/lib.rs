@@ -12,10 +12,14 @@ mod create;
 mod datagrams;
 mod engine;
 mod exec;
+#[cfg(test)]
+mod fake_engine;
+mod helper;
 mod images;
 mod inside;
 mod labels;
 mod logs;
+mod machine;
 mod memory;
 mod network;
 mod options;
@@ -30,8 +34,10 @@ mod sweep;
 mod volume;
 mod watch;
 
+pub use helper::{HelperOptions, start_helper};
 pub use images::DockerImage;
 pub use inside::{PodNetwork, PodVolume};
+pub use machine::remove_files;
 pub use network::reserve;
 pub use options::{DEFAULT_SOCKET, DockerOptions};
 pub use runtime::DockerRuntime;

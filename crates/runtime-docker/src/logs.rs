@@ -1,23 +1,33 @@
 //! What containers write: followed from Docker's own log and given to the host, each line once.
 //!
-//! Docker's log knows when each piece was written. After a break (the Engine was started again, or this process was) reading begins at
-//! the second of the last piece that is kept, and what is not newer than that is left out.
+//! Docker's log knows when each piece was written. After a break (the Engine was started again, or this process was) reading begins a little
+//! before the last piece that is kept, and what the host has is left out. The same is done once a container has ended: an Engine may let its
+//! follower go before it has told him the last lines (seen with 20.10), and then the log is whole.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::container::LogOutput;
+use bollard::errors::Error;
 use bollard::query_parameters::LogsOptionsBuilder;
 use coracle_base::Timestamp;
 use coracle_node::runtime::{ContainerId, LogStream};
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use crate::engine::{is_missing, pause};
-use crate::shared::{Shared, State};
+use crate::engine::{is_conflict, is_missing, pause};
+use crate::shared::{Shared, State, Tracked};
+
+mod terminal;
 
 /// How long a container is silent before it is asked whether it is: after it wrote, and at most. An Engine that begins the next file under load
 /// may lose its follower, who then hears nothing for ever (seen with 20.10).
 const SILENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(1));
+/// How much later than its time a piece of one output may come into Docker's log, compared with the other output.
+const DISORDER: Duration = Duration::from_secs(2);
+/// How often the log of a container that has ended is asked for in vain.
+const FAILURES_MAX: u32 = 5;
+/// How Docker begins what it has itself to say in a terminal's log.
+const ENGINE_ERROR: &[u8] = b"Error grabbing logs: ";
 
 /// Follows a container's output until it has ended and everything was read. `drained` is told then.
 pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
@@ -25,92 +35,68 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     tracked.reading.send_replace(false);
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        let mut reader = Reader { until: shared.host.logged_until(&id), at_until: None };
-        while reader.read(&shared, &id, &tracked.docker).await {
-            pause().await;
+        let heard = [LogStream::Stdout, LogStream::Stderr].map(|output| shared.host.logged_until(&id, output));
+        let mut reader = Reader::new(heard, tracked.tty);
+        let mut follows = true;
+        loop {
+            match reader.read(&shared, &id, &tracked, follows).await {
+                Left::Something => pause().await,
+                Left::Rest => follows = false,
+                Left::Nothing => break,
+            }
         }
         tracked.reading.send_replace(true);
     });
 }
 
+/// What is left to read when Docker gives no more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Left {
+    /// What comes, or what could not be read.
+    Something,
+    /// What its follower was not told before the container ended.
+    Rest,
+    Nothing,
+}
+
 #[derive(Debug)]
 struct Reader {
-    /// When the last piece that the host has was written.
+    /// Of standard output and of standard error. Docker reads them side by side, so that only pieces of one are in order.
+    heard: [Heard; 2],
+    /// Its output is a terminal's.
+    tty: bool,
+    /// How often the log could not be read since something came.
+    failures: u32,
+}
+
+/// What the host has of one output.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Heard {
+    /// When the last piece was written.
     until: Option<Timestamp>,
     /// How many pieces of exactly then it has; `None`: all, as far as anybody knows.
     at_until: Option<usize>,
+    /// The last piece is not the end of its line. What follows in the same line has the same time, however late it comes.
+    in_line: bool,
 }
 
-impl Reader {
-    /// Reads as long as Docker gives something; whether there may be more.
-    async fn read(&mut self, shared: &Arc<Shared>, id: &ContainerId, docker: &str) -> bool {
-        let client = shared.engine.connected().await;
-        let since = self.until.map_or(0, |until| i32::try_from(until.as_nanos() / 1_000_000_000).unwrap_or(i32::MAX));
-        let options =
-            LogsOptionsBuilder::new().follow(true).stdout(true).stderr(true).timestamps(true).since(since).build();
-        let mut stream = std::pin::pin!(client.logs(docker, Some(options)));
-        // What is kept of the last moment is skipped as often as it was told.
-        let mut skip = Skip { until: self.until, left: self.at_until };
-        // Only who writes much begins another file.
-        let mut patience = SILENCE.1;
-        loop {
-            let Ok(next) = tokio::time::timeout(patience, stream.next()).await else {
-                if self.is_behind(&client, docker).await {
-                    return true;
-                }
-                patience = (patience * 2).min(SILENCE.1);
-                continue;
-            };
-            patience = SILENCE.0;
-            let (kind, bytes) = match next {
-                Some(Ok(LogOutput::StdErr { message })) => (LogStream::Stderr, message),
-                Some(Ok(LogOutput::StdOut { message } | LogOutput::Console { message })) => {
-                    (LogStream::Stdout, message)
-                }
-                Some(Ok(LogOutput::StdIn { .. })) => continue,
-                Some(Err(error)) => return !is_missing(&error) && is_there(shared, id),
-                // The end of the log is that of the container, unless it is the Engine's own.
-                None => return is_running(&client, docker).await,
-            };
-            let (at, text) = stamped(&bytes);
-            let Some(at) = at else {
-                shared.host.log(id, kind, text);
-                continue;
-            };
-            if skip.skips(at) {
-                continue;
-            }
-            if self.until == Some(at) {
-                self.at_until = self.at_until.map(|count| count + 1);
-            } else {
-                (self.until, self.at_until) = (Some(at), Some(1));
-            }
-            shared.host.log_at(id, kind, at, text);
+impl Heard {
+    fn hear(&mut self, at: Timestamp, text: &[u8]) {
+        if self.until == Some(at) {
+            self.at_until = self.at_until.map(|count| count + 1);
+        } else {
+            (self.until, self.at_until) = (Some(at), Some(1));
         }
+        self.in_line = !text.ends_with(b"\n");
     }
 
-    /// Whether Docker's log ends with something that was not heard.
-    async fn is_behind(&self, client: &bollard::Docker, docker: &str) -> bool {
-        let options = LogsOptionsBuilder::new().stdout(true).stderr(true).timestamps(true).tail("1").build();
-        let last = std::pin::pin!(client.logs(docker, Some(options))).next().await;
-        let Some(Ok(last)) = last else { return false };
-        stamped(&last.into_bytes()).0.is_some_and(|at| self.until.is_none_or(|until| at > until))
-    }
-}
-
-#[derive(Debug)]
-struct Skip {
-    until: Option<Timestamp>,
-    left: Option<usize>,
-}
-
-impl Skip {
+    /// Whether a piece was heard before. It is asked once for each piece from the beginning on.
     fn skips(&mut self, at: Timestamp) -> bool {
         let Some(until) = self.until else { return false };
         if at != until {
             return at < until;
         }
-        match &mut self.left {
+        match &mut self.at_until {
             None => true,
             Some(0) => false,
             Some(left) => {
@@ -121,8 +107,100 @@ impl Skip {
     }
 }
 
-fn is_there(shared: &Shared, id: &ContainerId) -> bool {
-    shared.container(id).is_some_and(|tracked| !matches!(tracked.state, State::Ended(_)))
+impl Reader {
+    /// A reader for a host that has everything until then: of standard output, and of standard error.
+    fn new(until: [Option<Timestamp>; 2], tty: bool) -> Self {
+        Self { heard: until.map(|until| Heard { until, ..Heard::default() }), tty, failures: 0 }
+    }
+
+    /// Reads as long as Docker gives something. Who follows waits for what the container will write.
+    async fn read(&mut self, shared: &Arc<Shared>, id: &ContainerId, tracked: &Tracked, follows: bool) -> Left {
+        let client = shared.engine.connected().await;
+        let (docker, since) = (tracked.docker.as_str(), self.since());
+        let mut stream = if self.tty {
+            let pieces = terminal::pieces(&shared.options.socket, docker, since, follows);
+            pieces.map_ok(|message| LogOutput::Console { message }).boxed()
+        } else {
+            let options = LogsOptionsBuilder::new().follow(follows).stdout(true).stderr(true).timestamps(true);
+            client.logs(docker, Some(options.since(since).build())).boxed()
+        };
+        // What is kept of the last moments is skipped as often as it was told.
+        let mut told = self.heard;
+        // Only who writes much begins another file.
+        let mut patience = SILENCE.1;
+        loop {
+            let Ok(next) = tokio::time::timeout(patience, stream.next()).await else {
+                if !follows || self.is_behind(&client, docker).await {
+                    return Left::Something;
+                }
+                patience = (patience * 2).min(SILENCE.1);
+                continue;
+            };
+            patience = SILENCE.0;
+            // Without a frame that is whole come the Engine's own words, and what the end of a connection has cut off.
+            if let Some(Ok(LogOutput::Console { message })) = &next
+                && (!self.tty || message.starts_with(ENGINE_ERROR))
+            {
+                if !self.tty && stamped(message).0.is_some() {
+                    // After a start the Engine may not have said in time that this is a terminal.
+                    self.tty = true;
+                    return Left::Something;
+                }
+                tracing::debug!(container = %id, message = %String::from_utf8_lossy(message), "a log breaks off");
+                return self.failed(shared, id, None);
+            }
+            let (output, message) = match next {
+                Some(Ok(LogOutput::StdErr { message })) => (LogStream::Stderr, message),
+                Some(Ok(LogOutput::StdOut { message } | LogOutput::Console { message })) => {
+                    (LogStream::Stdout, message)
+                }
+                Some(Ok(LogOutput::StdIn { .. })) => continue,
+                Some(Err(error)) => return self.failed(shared, id, Some(&error)),
+                None if !follows => return Left::Nothing,
+                // The end of the log is that of the container, unless it is the Engine's own.
+                None => return if is_running(&client, docker).await { Left::Something } else { Left::Rest },
+            };
+            let (at, text) = stamped(&message);
+            let Some(at) = at else {
+                shared.host.log(id, output, text);
+                continue;
+            };
+            if !told[output as usize].skips(at) {
+                self.failures = 0;
+                self.heard[output as usize].hear(at, text);
+                shared.host.log_at(id, output, at, text);
+            }
+        }
+    }
+
+    /// From which second on Docker has something that was not heard.
+    fn since(&self) -> i32 {
+        let last = self.heard.iter().filter_map(|heard| heard.until).max().map(|last| last - DISORDER);
+        let open = self.heard.iter().filter(|heard| heard.in_line).filter_map(|heard| heard.until);
+        let since = last.into_iter().chain(open).min();
+        since.map_or(0, |since| i32::try_from(since.as_secs().max(0)).unwrap_or(i32::MAX))
+    }
+
+    /// Whether Docker's log ends with something that was not heard.
+    async fn is_behind(&self, client: &bollard::Docker, docker: &str) -> bool {
+        let options = LogsOptionsBuilder::new().stdout(true).stderr(true).timestamps(true).tail("1").build();
+        let last = std::pin::pin!(client.logs(docker, Some(options))).next().await;
+        let Some(Ok(last)) = last else { return false };
+        let output = if matches!(last, LogOutput::StdErr { .. }) { LogStream::Stderr } else { LogStream::Stdout };
+        let until = self.heard[output as usize].until;
+        stamped(&last.into_bytes()).0.is_some_and(|at| until.is_none_or(|until| at > until))
+    }
+
+    /// What is left of a log that could not be read. That of a container which has ended is asked for a few times more.
+    fn failed(&mut self, shared: &Shared, id: &ContainerId, error: Option<&Error>) -> Left {
+        self.failures += 1;
+        let is_gone = error.is_some_and(|error| is_missing(error) || is_conflict(error));
+        match shared.container(id) {
+            Some(tracked) if !is_gone && !matches!(tracked.state, State::Ended(_)) => Left::Something,
+            Some(_) if !is_gone && self.failures < FAILURES_MAX => Left::Something,
+            _ => Left::Nothing,
+        }
+    }
 }
 
 async fn is_running(client: &bollard::Docker, docker: &str) -> bool {
@@ -144,30 +222,4 @@ fn stamped(bytes: &[u8]) -> (Option<Timestamp>, &[u8]) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(seconds: u64) -> Timestamp {
-        Timestamp::from_secs(seconds as i64)
-    }
-
-    #[test]
-    fn a_piece_is_told_from_its_time() {
-        let (time, text) = stamped(b"2026-01-02T03:04:05.000000006Z two words\n");
-        assert_eq!(
-            (time.unwrap().rfc3339_nano().as_str(), text),
-            ("2026-01-02T03:04:05.000000006Z", &b"two words\n"[..])
-        );
-        assert_eq!(stamped(b"no time\n"), (None, &b"no time\n"[..]));
-    }
-
-    #[test]
-    fn after_a_break_only_what_is_newer_is_read_and_as_much_of_the_last_moment_as_was_not() {
-        let mut skip = Skip { until: Some(at(5)), left: Some(2) };
-        let told: Vec<bool> = [4, 5, 5, 5, 6].map(|second| !skip.skips(at(second))).into();
-        assert_eq!(told, [false, false, false, true, true]);
-        let mut all = Skip { until: Some(at(5)), left: None };
-        assert!(all.skips(at(5)) && all.skips(at(5)) && !all.skips(at(6)));
-        assert!(!Skip { until: None, left: None }.skips(at(1)));
-    }
-}
+mod tests;

@@ -20,8 +20,9 @@ use tokio::sync::mpsc;
 
 use crate::engine::{is_conflict, is_missing, pause, sentence};
 use crate::shared::{Shared, State, Tracked, lost, no_create};
+use crate::volume::PodDir;
 use crate::volume::pins::Pins;
-use crate::{create, images, labels, logs, memory, network, watch};
+use crate::{create, images, labels, logs, machine, memory, network, watch};
 
 /// What is said of a container that nobody knows of.
 const UNKNOWN: &str = "the container is not there";
@@ -242,17 +243,17 @@ impl PodWorker {
     }
 
     async fn remove_sandbox(&mut self) {
-        loop {
+        let docker = loop {
             let docker = self.shared.engine.connected().await;
             match self.remove_all(&docker).await {
-                Ok(()) => break,
+                Ok(()) => break docker,
                 Err(error) => tracing::warn!(pod = %self.uid, error, "a pod's containers are not removed yet"),
             }
             pause().await;
-        }
+        };
         self.shared.forget_pod(&self.uid);
         if let Ok(dir) = self.shared.pod_dir(&self.uid)
-            && let Err(error) = blocking(move || dir.remove().map_err(|error| error.to_string())).await
+            && let Err(error) = machine::remove(&docker, &self.shared.options.cluster, dir.0).await
         {
             tracing::warn!(pod = %self.uid, error, "a pod's folder stays");
         }
@@ -288,11 +289,35 @@ impl PodWorker {
             }
             source => {
                 let (dir, name, group) = (self.shared.pod_dir(&self.uid)?, volume.to_owned(), sandbox.fs_group);
+                if let Some(group) = group.filter(|_| !machine::gives_away()) {
+                    self.make_for_group(&dir, volume, &source, group).await?;
+                }
                 blocking(move || dir.write_volume(&name, &source, group)).await?
             }
         };
         self.shared.set_volume(&self.uid, volume, place);
         Ok(())
+    }
+
+    /// Has the folder of a volume made for a group, where it is not there yet and this process may not give files away.
+    async fn make_for_group(
+        &self,
+        dir: &PodDir,
+        volume: &str,
+        source: &VolumeSource,
+        group: u32,
+    ) -> Result<(), String> {
+        let Some((folder, mode)) = dir.folder_for_group(volume, source)? else { return Ok(()) };
+        let made = folder.clone();
+        let is_there = move || match made.parent() {
+            Some(parent) if !made.exists() => std::fs::create_dir_all(parent).map(|()| false),
+            _ => Ok(true),
+        };
+        if blocking(move || is_there().map_err(|error| format!("cannot make a volume: {error}"))).await? {
+            return Ok(());
+        }
+        let docker = self.shared.engine.awaited().await?;
+        machine::make_for_group(&docker, &self.shared.options.cluster, &folder, group, mode).await
     }
 
     async fn create_container(&mut self, spec: ContainerSpec) -> Result<Option<String>, ContainerError> {
@@ -331,7 +356,8 @@ impl PodWorker {
             no_create(sentence(&error))
         })?;
         let stop_signal = spec.stop_signal.clone().unwrap_or_default();
-        self.shared.track(spec.id, Tracked::new(docker_id.clone(), State::Created, stop_signal));
+        let tracked = Tracked::new(docker_id.clone(), State::Created, stop_signal);
+        self.shared.track(spec.id, Tracked { tty: spec.terminal.tty, ..tracked });
         Ok(Some(docker_id))
     }
 
@@ -394,7 +420,12 @@ impl PodWorker {
     async fn remove_container(&self, id: ContainerId) {
         if let Some(tracked) = self.shared.container(&id) {
             let docker = self.shared.engine.connected().await;
-            watch::remove(&docker, &tracked.docker).await;
+            let docker_id = tracked.docker.clone();
+            if matches!(tracked.state, State::Ended(_)) {
+                // Its log goes with it.
+                watch::drained(tracked).await;
+            }
+            watch::remove(&docker, &docker_id).await;
             self.shared.forget(&id);
         }
         release(&id).await;
@@ -420,7 +451,8 @@ async fn image_signal(docker: &Docker, id: &str) -> String {
     signal.filter(|signal| !signal.is_empty()).unwrap_or_else(|| SIGTERM.into())
 }
 
-async fn make(docker: &Docker, name: &str, body: ContainerCreateBody) -> Result<String, Error> {
+/// Makes a container; gives Docker's id of it.
+pub(crate) async fn make(docker: &Docker, name: &str, body: ContainerCreateBody) -> Result<String, Error> {
     let options = CreateContainerOptions { name: Some(name.to_owned()), platform: String::new() };
     Ok(docker.create_container(Some(options), body).await?.id)
 }

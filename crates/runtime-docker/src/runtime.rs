@@ -12,13 +12,15 @@ use std::time::Duration;
 
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
+use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_node::runtime::{
     Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError, OpenError, Opening, ProbeAction,
-    ProbeResult, PullId, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec, StorageUse,
-    StreamSpec,
+    ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec,
+    StorageUse, StreamSpec,
 };
+use futures_util::Stream;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
@@ -28,7 +30,7 @@ use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
 use crate::pod::{self, PodWorker};
 use crate::shared::{Shared, State, Tracked};
-use crate::{datagrams, exec, inside, labels, logs, network, session, stats, sweep, volume, watch as watcher};
+use crate::{datagrams, exec, inside, labels, logs, machine, network, session, stats, sweep, volume, watch as watcher};
 
 /// Threads for everything: the Engine does the work.
 const THREADS: usize = 2;
@@ -96,10 +98,10 @@ impl DockerRuntime {
         self.shared.engine.client().map(drop)
     }
 
-    /// Answers a pull with the image of this name that the Engine's store has; whether it has one.
-    pub async fn give_present(&self, pull: PullId, name: &str) -> bool {
+    /// Answers a pull with the image of this name that the Engine's store has; whether it has one that no registry has to be asked for.
+    pub async fn give_present(&self, pull: PullId, name: &str, policy: PullPolicy) -> bool {
         let Ok(docker) = self.shared.engine.client() else { return false };
-        let Some(found) = images::present(&docker, name).await else { return false };
+        let Some(found) = images::present(&docker, name, policy).await else { return false };
         self.shared.tell(RuntimeEvent::ImageReady { pull, image: name.to_owned(), result: Ok(found) });
         true
     }
@@ -111,6 +113,19 @@ impl DockerRuntime {
     /// Why there is no Engine, or what it said.
     pub async fn images(&self) -> Result<Vec<DockerImage>, String> {
         images::list(&self.shared.engine.client()?).await
+    }
+
+    /// Gives the Engine an archive of images, as `docker save` writes it, and its image this name.
+    ///
+    /// # Errors
+    ///
+    /// Why there is no Engine, or what it said of the archive.
+    pub async fn load(
+        &self,
+        name: &str,
+        archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
+    ) -> Result<DockerImage, String> {
+        images::load(&self.shared.engine.client()?, name, archive).await
     }
 
     /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is left. Containers are asked to end, and
@@ -141,11 +156,8 @@ impl DockerRuntime {
         }
         network::remove(&docker, &self.shared.options).await;
         let pods = self.shared.state_dir.join("pods");
-        let removed = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(pods)).await;
-        if let Ok(Err(error)) = removed
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            tracing::warn!(%error, "the pods' folders stay");
+        if let Err(error) = machine::remove(&docker, &self.shared.options.cluster, pods).await {
+            tracing::warn!(error, "the pods' folders stay");
         }
     }
 
@@ -269,7 +281,7 @@ async fn adopt(
     // Older Engines do not tell of a container while a command that was begun in it hangs.
     let found = tokio::time::timeout(EXISTING_WAIT, inspecting).await.ok().and_then(Result::ok).unwrap_or_default();
     let began = found.state.and_then(|state| Timestamp::parse(state.started_at.as_deref()?).ok());
-    let stop_signal = found.config.and_then(|config| config.stop_signal).unwrap_or_default();
+    let config = found.config.unwrap_or_default();
     let exit = if watcher::is_alive(state) {
         None
     } else {
@@ -278,7 +290,8 @@ async fn adopt(
         Some(exit)
     };
     let known = exit.clone().map_or(State::Running, State::Ended);
-    shared.track(id.clone(), Tracked::new(docker_id.clone(), known, stop_signal));
+    let tracked = Tracked::new(docker_id.clone(), known, config.stop_signal.unwrap_or_default());
+    shared.track(id.clone(), Tracked { tty: config.tty == Some(true), ..tracked });
     logs::follow(shared, id.clone());
     Some(ExistingContainer {
         id,
@@ -357,7 +370,7 @@ impl Runtime for DockerRuntime {
                     shared.host.logins(&image)
                 };
                 let result = match shared.engine.awaited().await {
-                    Ok(docker) => images::pull(&docker, &image, policy, logins, fetching).await,
+                    Ok(docker) => images::pull(&docker, &shared.fetched, &image, policy, logins, fetching).await,
                     Err(why) => Err(ImageError::Pull(why)),
                 };
                 shared.tell(RuntimeEvent::ImageReady { pull, image, result });

@@ -11,6 +11,7 @@ use coracle_node::runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, Run
 use tokio::sync::watch;
 
 use crate::engine::Engine;
+use crate::images::Fetched;
 use crate::inside::PodNetwork;
 use crate::options::DockerOptions;
 use crate::volume::{Place, PodDir, one_component};
@@ -38,6 +39,8 @@ pub(crate) struct Tracked {
     pub(crate) state: State,
     /// The signal that asks it to end.
     pub(crate) stop_signal: String,
+    /// Its output is a terminal's.
+    pub(crate) tty: bool,
     /// Whether its output was read to its end.
     pub(crate) drained: watch::Receiver<bool>,
     /// Tells that.
@@ -48,7 +51,7 @@ impl Tracked {
     pub(crate) fn new(docker: String, state: State, stop_signal: String) -> Self {
         // Who has not begun to read has nothing left to read.
         let (reading, drained) = watch::channel(true);
-        Self { docker, state, stop_signal, drained, reading: Arc::new(reading) }
+        Self { docker, state, stop_signal, tty: false, drained, reading: Arc::new(reading) }
     }
 }
 
@@ -74,6 +77,7 @@ pub(crate) struct Shared {
     pub(crate) state_dir: PathBuf,
     pub(crate) engine: Engine,
     pub(crate) host: Arc<dyn RuntimeHost>,
+    pub(crate) fetched: Fetched,
     containers: Mutex<BTreeMap<ContainerId, Tracked>>,
     /// The pods that have a sandbox.
     sandboxes: Mutex<BTreeMap<Uid, KnownSandbox>>,
@@ -98,6 +102,7 @@ impl Shared {
     pub(crate) fn new(options: DockerOptions, state_dir: PathBuf, host: Arc<dyn RuntimeHost>) -> Self {
         Self {
             engine: Engine::new(options.socket.clone()),
+            fetched: Fetched::read(&state_dir),
             options,
             state_dir,
             host,

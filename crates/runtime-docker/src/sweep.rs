@@ -4,7 +4,7 @@
 //! Clusters that keep their state have no such label: their containers run on until they are taken over.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bollard::Docker;
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions};
@@ -13,7 +13,7 @@ use futures_util::stream::{self, StreamExt as _};
 use crate::engine::sentence;
 use crate::labels::{self, Labels};
 use crate::owner::{Life, Owner};
-use crate::watch;
+use crate::{machine, watch};
 
 /// How many containers are removed at a time.
 const REMOVED_AT_ONCE: usize = 8;
@@ -46,7 +46,11 @@ pub(crate) async fn abandoned(docker: &Docker) {
             remove(docker, &estate).await;
         }
     }
-    let _ = tokio::task::spawn_blocking(|| folders(&std::env::temp_dir())).await;
+    for folder in tokio::task::spawn_blocking(|| folders(&std::env::temp_dir())).await.unwrap_or_default() {
+        if let Err(error) = machine::remove(docker, machine::ABANDONED, folder.clone()).await {
+            tracing::debug!(path = %folder.display(), error, "a folder that nobody needs is not removed");
+        }
+    }
 }
 
 /// Whether nobody will miss it.
@@ -107,11 +111,12 @@ async fn remove(docker: &Docker, estate: &Estate) {
     }
 }
 
-/// Removes the folders below `parent` of owners that are gone, as far as they are this user's.
-fn folders(parent: &Path) {
+/// The folders below `parent` of owners that are gone, as far as they are this user's.
+fn folders(parent: &Path) -> Vec<PathBuf> {
     use std::os::unix::fs::MetadataExt as _;
 
     let user = std::fs::metadata("/proc/self").map(|own| own.uid()).ok();
+    let mut abandoned = Vec::new();
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();
         let is_ours = std::fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir() && Some(found.uid()) == user);
@@ -119,12 +124,11 @@ fn folders(parent: &Path) {
             continue;
         }
         let owner = std::fs::read_to_string(path.join(OWNER_FILE)).ok().and_then(|text| Owner::parse(text.trim()));
-        if owner.is_some_and(|owner| owner.life() != Life::Living)
-            && let Err(error) = std::fs::remove_dir_all(&path)
-        {
-            tracing::debug!(path = %path.display(), %error, "a folder that nobody needs is not removed");
+        if owner.is_some_and(|owner| owner.life() != Life::Living) {
+            abandoned.push(path);
         }
     }
+    abandoned
 }
 
 #[cfg(test)]
@@ -156,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_of_processes_that_are_gone_are_removed_and_no_others() {
+    fn folders_of_processes_that_are_gone_are_found_and_no_others() {
         let parent = tempfile::tempdir().unwrap();
         let own = Owner::of_this_process().unwrap().to_string();
         let gone = own.rsplit_once('/').map(|(process, _)| format!("{process}/1")).unwrap();
@@ -169,9 +173,9 @@ mod tests {
             folder
         };
         let (living, left) = (made("coracle-docker-a", Some(&own)), made("coracle-docker-b", Some(&gone)));
-        let (nameless, strange) = (made("coracle-docker-c", None), made("other-d", Some(&gone)));
-        folders(parent.path());
-        assert!(living.exists() && nameless.exists() && strange.exists());
-        assert!(!left.exists());
+        made("coracle-docker-c", None);
+        made("other-d", Some(&gone));
+        assert!(living.exists());
+        assert_eq!(folders(parent.path()), [left]);
     }
 }

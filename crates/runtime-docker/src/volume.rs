@@ -84,20 +84,26 @@ impl PodDir {
         Ok(())
     }
 
-    /// Removes the folder with everything in it.
-    pub(crate) fn remove(&self) -> io::Result<()> {
-        match fs::remove_dir_all(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
-    }
-
     /// What the pod has in its volumes; what containers wrote elsewhere is Docker's.
     pub(crate) fn used(&self) -> StorageUse {
         let volumes = fs::read_dir(self.0.join("volumes")).into_iter().flatten().flatten();
         let size =
             |volume: fs::DirEntry| (volume.file_name().to_string_lossy().into_owned(), size_below(&volume.path()));
         StorageUse { volumes: volumes.map(size).collect(), ..StorageUse::default() }
+    }
+
+    /// The folder of a volume, and the mode that it has for a group; `None`: it is the node's own.
+    pub(crate) fn folder_for_group(
+        &self,
+        name: &str,
+        source: &VolumeSource,
+    ) -> Result<Option<(PathBuf, &'static str)>, String> {
+        let folder = self.0.join("volumes").join(one_component(name)?);
+        Ok(match source {
+            VolumeSource::EmptyDir { .. } => Some((folder, "2777")),
+            VolumeSource::Files(_) => Some((folder, "2775")),
+            VolumeSource::HostPath { .. } => None,
+        })
     }
 
     /// Makes a volume, or replaces what is in it; `None`: it is one that Docker keeps in memory.
@@ -293,8 +299,11 @@ fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     fs::remove_dir_all(&fresh)
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
         .map_err(at("clear", &fresh))?;
-    fs::create_dir(&fresh).map_err(at("make", &fresh))?;
-    fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755)).map_err(at("make", &fresh))?;
+    fs::DirBuilder::new().mode(0o755).create(&fresh).map_err(at("make", &fresh))?;
+    // The group comes with the volume's folder. To set the mode would take it from a process that is not of the group.
+    if mode_of(&fresh)? & 0o777 != 0o755 {
+        fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755)).map_err(at("make", &fresh))?;
+    }
     for file in files {
         write_file(&fresh, file, group)?;
     }
@@ -366,10 +375,18 @@ fn count(folder: &Path) -> usize {
 /// Sets who may use a folder of a volume; one of a group is inherited by what is made in it.
 fn own(folder: &Path, group: Option<u32>, mode: u32) -> Result<(), String> {
     let mode = if group.is_some() { mode | 0o2070 } else { mode };
+    let found = fs::metadata(folder).map_err(at("read", folder))?;
+    if group == Some(found.gid()) && found.mode() & 0o7777 == mode {
+        return Ok(());
+    }
     if let Some(group) = group {
         std::os::unix::fs::chown(folder, None, Some(group)).map_err(at("give away", folder))?;
     }
     fs::set_permissions(folder, fs::Permissions::from_mode(mode)).map_err(at("make", folder))
+}
+
+fn mode_of(path: &Path) -> Result<u32, String> {
+    fs::metadata(path).map(|found| found.mode()).map_err(at("read", path))
 }
 
 /// `/etc/hosts` of a pod.

@@ -16,11 +16,11 @@ use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
 use crate::engine::{is_missing, pause, sentence};
-use crate::shared::{Shared, State, lost};
+use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
-/// How long the end of a container waits for the rest of its output to be read.
-const DRAIN_WAIT: Duration = Duration::from_secs(2);
+/// How long the end of a container waits for the rest of its output to be read: who follows the log hears nothing after the end.
+const DRAIN_WAIT: Duration = Duration::from_secs(10);
 /// What is said of a container that somebody else removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
@@ -195,11 +195,16 @@ pub(crate) fn ended(shared: &Arc<Shared>, docker: &Docker, id: ContainerId, code
 }
 
 async fn tell_end(shared: &Shared, docker: &Docker, id: &ContainerId, code: Option<i32>) {
-    let Some(mut tracked) = shared.container(id) else { return };
+    let Some(tracked) = shared.container(id) else { return };
     let mut exit = exit_of(docker, &tracked.docker, code).await;
-    let _ = tokio::time::timeout(DRAIN_WAIT, tracked.drained.wait_for(|drained| *drained)).await;
+    drained(tracked).await;
     exit.message = exit.message.or_else(|| last_words(shared, id));
     shared.ended(id, exit);
+}
+
+/// Waits until the output of a container that has ended was read.
+pub(crate) async fn drained(mut container: Tracked) {
+    let _ = tokio::time::timeout(DRAIN_WAIT, container.drained.wait_for(|drained| *drained)).await;
 }
 
 /// What a container left at its termination message path.

@@ -14,8 +14,8 @@ use coracle_guest_contract::{NodeMemory, absent};
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore, files};
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::{
-    ByteStream, Connecting, OpenError, Opening, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, Serving,
-    SessionSpec, StreamSpec,
+    ByteStream, Connecting, ImageError, OpenError, Opening, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
+    Serving, SessionSpec, StreamSpec,
 };
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -245,7 +245,12 @@ impl Runtime for WasmRuntime {
             RuntimeCommand::PullImage { pull, image, policy, logins, .. } => {
                 let shared = Arc::clone(&self.shared);
                 self.shared.io.spawn(async move {
-                    let result = shared.pull(PullRequest { pull, image: image.clone(), policy, logins }).await;
+                    let request = PullRequest { pull, image: image.clone(), policy, logins };
+                    // In a task of its own: the client of registries panics at some answers, and the node must hear of it.
+                    let pulling = Arc::clone(&shared);
+                    let pulled = tokio::spawn(async move { pulling.pull(request).await }).await;
+                    let result =
+                        pulled.unwrap_or_else(|error| Err(ImageError::Pull(format!("the pull failed: {error}"))));
                     shared.host.event(RuntimeEvent::ImageReady { pull, image, result });
                 });
             }

@@ -7,6 +7,7 @@ mod owners_exist;
 mod replica_bounds;
 mod revisions_rise;
 mod rollout_bounds;
+mod serving;
 pub(crate) mod watches;
 
 use coracle_api::Revision;
@@ -39,6 +40,7 @@ pub(crate) type Checked = Result<(), Broken>;
 pub(crate) struct Invariants {
     replica_bounds: replica_bounds::ReplicaBounds,
     one_instance: one_instance::OneInstance,
+    serving: serving::Serving,
     pub(crate) rollout_bounds: rollout_bounds::RolloutBounds,
 }
 
@@ -47,19 +49,22 @@ impl Invariants {
     pub(crate) fn changed(&mut self, now: Now, before: Revision, view: &View, changes: &[Change]) -> Checked {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
-        self.rollout_bounds.changed(now, view, changes)?;
+        self.rollout_bounds.changed(now, view, &self.serving, changes)?;
         self.replica_bounds.changed(now.mono, view, changes)
     }
 
     /// Something happened in a node's runtime.
-    pub(crate) fn runtime(&mut self, node: &str, event: &RuntimeEvent) -> Checked {
-        self.one_instance.runtime(node, event)
+    pub(crate) fn runtime(&mut self, now: Now, node: &str, event: &RuntimeEvent, view: &View) -> Checked {
+        self.one_instance.runtime(node, event)?;
+        let ended = self.serving.runtime(now.wall, node, event);
+        if ended { self.rollout_bounds.check(now, view, &self.serving) } else { Ok(()) }
     }
 
     /// A node's containers ended with it.
     pub(crate) fn node_lost(&mut self, now: Now, node: &str, view: &View) {
         self.one_instance.node_lost(node);
-        self.rollout_bounds.node_lost(now, node, view);
+        self.rollout_bounds.node_lost(now, node, view, &self.serving);
+        self.serving.node_lost(node);
     }
 
     /// A member that crashed serves again.

@@ -32,11 +32,13 @@ pub enum Mutation {
     HalfSnapshot,
     /// What a leader's controllers want is done whoever leads by then.
     OldLeaderActs,
+    /// A node takes every container for ready as soon as it has started.
+    ReadyAtOnce,
 }
 
 impl Mutation {
     /// Every one.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::SkippedFsync,
         Self::WordBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -49,6 +51,7 @@ impl Mutation {
         Self::VoteForgotten,
         Self::HalfSnapshot,
         Self::OldLeaderActs,
+        Self::ReadyAtOnce,
     ];
 
     /// The one of a name, which is that of its variant.

@@ -106,6 +106,11 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn begin(plan: &'a Plan) -> Self {
+        let flaps = Script {
+            ready_after: plan.flap_listens_after,
+            stop_after: plan.stop_after,
+            ..Script::exits(plan.flap_after, 1)
+        };
         let mut c = TestCluster::members(plan.members)
             .nodes(plan.nodes)
             .seed(plan.seed)
@@ -120,7 +125,7 @@ impl<'a> Run<'a> {
             .script("v2", Script { stop_after: plan.stop_after, ..Script::ready_after(plan.ready_after) })
             .script("slow", Script::ready_after(plan.ready_after * 10))
             .script("crashes", Script::exits(plan.crash_after, 1))
-            .script("flaps", Script { stop_after: plan.stop_after, ..Script::exits(plan.flap_after, 1) })
+            .script("flaps", flaps)
             .build();
         c.weather(plan.weather);
         for (id, ahead) in c.member_ids().into_iter().zip(&plan.skew) {

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::ops::Deref;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use super::address::Address;
@@ -132,6 +132,12 @@ impl Cluster {
         self.path("data")
     }
 
+    /// Leaves the cluster's files where they are, for a look at them after the end of the process.
+    pub(crate) fn keep_files(&mut self) -> &Path {
+        self.user.keep_files();
+        self.directory()
+    }
+
     /// The address that the cluster listens at, and opens node ports at: no other test has it.
     pub(crate) fn ip(&self) -> Ipv4Addr {
         self.address.ip
@@ -168,13 +174,16 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn ended(&mut self) -> ExitStatus {
         // One that does not end is still ours to stop.
-        let child = self.process.as_mut().expect("the cluster runs");
-        let status = eventually("the process has ended", || match child.try_wait() {
-            Ok(Some(status)) => Ok(status),
-            other => Err(other),
-        });
+        assert!(self.process.is_some(), "the cluster runs");
+        eventually("the process has ended", || self.has_ended().ok_or("it still runs"))
+    }
+
+    /// How the process ended, once it has; then it can be started again.
+    #[track_caller]
+    pub(crate) fn has_ended(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.try_wait().expect("a child can be waited for")?;
         self.process = None;
-        status
+        Some(status)
     }
 }
 

@@ -46,35 +46,58 @@ impl Answer {
     }
 }
 
+/// A client of the cluster that a kubeconfig names, with its token or, for some tests, with another or none. It lives on the runtime that makes it.
+pub(crate) async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
+    let file = Kubeconfig::read_from(kubeconfig).expect("the kubeconfig can be read");
+    let options = KubeConfigOptions { context: Some("coracle".into()), ..KubeConfigOptions::default() };
+    let mut config = Config::from_custom_kubeconfig(file, &options).await.expect("the kubeconfig is valid");
+    match token {
+        Token::Admin => {}
+        Token::None => config.auth_info.token = None,
+        Token::Other(token) => config.auth_info.token = Some(token.to_owned().into()),
+    }
+    Client::try_from(config).expect("a client is made")
+}
+
+/// A request; its answer's body may still be on its way.
+pub(crate) async fn begin(
+    client: &Client,
+    method: &str,
+    path: &str,
+    kind: &str,
+    body: Vec<u8>,
+) -> Result<http::Response<Body>, String> {
+    let request = http::Request::builder().method(method).uri(path);
+    let request = if body.is_empty() { request } else { request.header("content-type", kind) };
+    let request = request.body(Body::from(body)).expect("a request is made");
+    client.send(request).await.map_err(|error| format!("{error:?}"))
+}
+
+/// A request and its whole answer, or why there was none.
+pub(crate) async fn ask(
+    client: &Client,
+    method: &str,
+    path: &str,
+    kind: &str,
+    body: Vec<u8>,
+) -> Result<Answer, String> {
+    let response = begin(client, method, path, kind, body).await?;
+    let code = response.status().as_u16();
+    let body = response.into_body().collect().await.map_err(|error| format!("{error:?}"))?;
+    Ok(Answer { code, text: String::from_utf8_lossy(&body.to_bytes()).into_owned() })
+}
+
 impl Http {
     /// As the kubeconfig says, with its token or, for some tests, with another or none.
     pub(crate) fn new(kubeconfig: &Path, token: Token<'_>) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
-        let client = runtime.block_on(async {
-            let file = Kubeconfig::read_from(kubeconfig).expect("the kubeconfig can be read");
-            let options = KubeConfigOptions { context: Some("coracle".into()), ..KubeConfigOptions::default() };
-            let mut config = Config::from_custom_kubeconfig(file, &options).await.expect("the kubeconfig is valid");
-            match token {
-                Token::Admin => {}
-                Token::None => config.auth_info.token = None,
-                Token::Other(token) => config.auth_info.token = Some(token.to_owned().into()),
-            }
-            Client::try_from(config).expect("a client is made")
-        });
+        let client = runtime.block_on(connect(kubeconfig, token));
         Self { client, runtime }
     }
 
     /// A request and its whole answer, or why there was none.
     pub(crate) fn send(&self, method: &str, path: &str, kind: &str, body: Vec<u8>) -> Result<Answer, String> {
-        let request = http::Request::builder().method(method).uri(path);
-        let request = if body.is_empty() { request } else { request.header("content-type", kind) };
-        let request = request.body(Body::from(body)).expect("a request is made");
-        self.runtime.block_on(async {
-            let response = self.client.send(request).await.map_err(|error| format!("{error:?}"))?;
-            let code = response.status().as_u16();
-            let body = response.into_body().collect().await.map_err(|error| format!("{error:?}"))?;
-            Ok(Answer { code, text: String::from_utf8_lossy(&body.to_bytes()).into_owned() })
-        })
+        self.runtime.block_on(ask(&self.client, method, path, kind, body))
     }
 
     /// A body of JSON.

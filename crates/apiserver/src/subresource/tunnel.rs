@@ -67,7 +67,7 @@ fn split_name(given: &str) -> Option<(bool, &str, Option<&str>)> {
         ["https", name, port] => (true, *name, *port),
         _ => return None,
     };
-    Some((https, name, (!port.is_empty()).then_some(port)))
+    (!name.is_empty()).then_some((https, name, (!port.is_empty()).then_some(port)))
 }
 
 /// `pods/exec` and `pods/attach`.
@@ -101,5 +101,27 @@ fn node_of(context: &Context<'_>) -> Result<String, Status> {
     match pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
         Some(node) => Ok(node.to_owned()),
         None => Err(Status::bad_request(format!("pod {} does not have a host assigned", context.path.name))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_has_a_name_and_may_have_a_scheme_and_a_port() {
+        for (given, expected) in [
+            ("web", Some((false, "web", None))),
+            ("web:80", Some((false, "web", Some("80")))),
+            ("https:web:admin", Some((true, "web", Some("admin")))),
+            ("https:web:", Some((true, "web", None))),
+            (":web:80", Some((false, "web", Some("80")))),
+            (":80", None),
+            ("https::443", None),
+            ("ftp:web:21", None),
+            ("http:web:80:90", None),
+        ] {
+            assert_eq!(split_name(given), expected, "{given}");
+        }
     }
 }

@@ -10,7 +10,7 @@ use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
 use crate::strategy::Strategy;
 use crate::validation::meta;
-use crate::{decode, error, managed_fields, pod_security};
+use crate::{decode, error, external_ips, managed_fields, pod_security};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
@@ -72,6 +72,7 @@ pub(crate) fn propose(
     }
     context.warnings.extend(strategy.warnings(&value, None, ""));
     pod_security::admit(context, &value, None)?;
+    external_ips::admit(context, &value, None)?;
     if stated_version {
         return Err(Status::failure(500, None, "resourceVersion should not be set on objects to be created"));
     }

@@ -11,7 +11,7 @@ use crate::error::{self, invalid_cause};
 use crate::request::options::WriteOptions;
 use crate::validation::meta;
 use crate::verb::create::{self, check_name, check_namespace, metadata_of, put, value_of};
-use crate::{decode, managed_fields, pod_security};
+use crate::{decode, external_ips, managed_fields, pod_security};
 
 /// What a client cannot change: it is taken over from the stored object.
 const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
@@ -87,6 +87,7 @@ pub(crate) fn propose_from(
     }
     context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
     pod_security::admit(context, &value, Some(&before))?;
+    external_ips::admit(context, &value, Some(&before))?;
     apply::keep_times_if_unchanged(&before, &mut value);
     let key = old.key().clone();
     if removes(&value) {

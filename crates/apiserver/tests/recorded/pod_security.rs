@@ -51,6 +51,18 @@ fn a_pod_beyond_the_enforced_level_is_refused() {
 }
 
 #[test]
+fn the_audit_log_names_the_level_of_a_pod_whose_namespace_asks_nothing() {
+    let mut server = server(&[("enforce-version", "v1.30")]);
+    let created = server.send(Method::Post, PODS, pod("p", json!({"hostPID": true})));
+    assert_eq!((created.status, annotation(&created, "enforce-policy")), (201, Some("privileged:latest")));
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod("", json!({}))["spec"]});
+    let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
+    let deployment = json!({"metadata": {"name": "d"}, "spec": spec});
+    let created = server.send(Method::Post, "/apis/apps/v1/namespaces/safe/deployments", deployment);
+    assert_eq!((created.status, annotation(&created, "enforce-policy")), (201, None));
+}
+
+#[test]
 fn a_template_beyond_the_level_is_accepted_with_a_warning() {
     let mut server = server(&[("enforce", "baseline")]);
     let mut template = pod("", json!({"hostNetwork": true}));

@@ -109,6 +109,19 @@ fn an_entry_of_a_map_stays_though_it_is_applied_without_a_value() {
 }
 
 #[test]
+fn a_field_that_is_applied_as_null_has_its_default_again() {
+    let mut server = Server::new();
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let deployment = |replicas: Value| {
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"},
+            "spec": {"replicas": replicas, "selector": {"matchLabels": {"a": "b"}}, "template": template}})
+    };
+    let path = "/apis/apps/v1/namespaces/default/deployments/d";
+    assert_eq!(apply(&mut server, path, deployment(json!(3)))["spec"]["replicas"], 3);
+    assert_eq!(apply(&mut server, path, deployment(Value::Null))["spec"]["replicas"], 1);
+}
+
+#[test]
 fn what_was_stored_under_other_rules_can_still_be_changed() {
     let mut server = Server::new();
     let key = ObjectKey::new(INGRESSES, "default", "old");

@@ -6,10 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use http::Method;
 
-use crate::args::{Down, Which};
+use crate::args::{Docker, Down, Which};
+use crate::command::up::docker_socket;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner};
-use crate::terminal::{ask, say};
+use crate::terminal::{ask, note, say};
 
 /// How long the process may take to write everything and end.
 const STOP_WAIT: Duration = Duration::from_secs(20);
@@ -20,13 +21,21 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         Some(directory) => directory.clone(),
         None => connection::default_data_dir()?,
     };
+    let running = running(&down.which, &path, &data_dir).await?;
+    if down.delete_data
+        && down.which.data_dir.is_none()
+        && let Some((entry, _)) = &running
+        && let Some(other) = kubeconfig::data_dir_of(&path, entry)?.filter(|other| !is_same(other, &data_dir))
+    {
+        let other = other.display();
+        bail!("the running cluster has its data in {other}: name it with --data-dir; with sudo where sudo started it");
+    }
     if down.delete_data && !down.yes && data_dir.exists() {
         let question = format!("Delete the cluster's data in {}?", data_dir.display());
         if !ask(&question) {
             bail!("nothing was done; say --yes to delete {} without being asked", data_dir.display());
         }
     }
-    let running = running(&down.which, &path, &data_dir).await?;
     if let Some((entry, connection)) = &running {
         connection.send(Method::POST, "/coracle/v1/shutdown", None, Vec::new()).await?;
         until_gone(connection).await?;
@@ -39,9 +48,15 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     }
     say(if running.is_some() { "The cluster is stopped." } else { "No cluster was running." });
     if down.delete_data {
-        delete(&data_dir)?;
+        delete(&data_dir).await?;
     }
     Ok(())
+}
+
+/// Whether two paths lead to the same directory.
+fn is_same(one: &Path, other: &Path) -> bool {
+    one == other
+        || std::fs::canonicalize(one).is_ok_and(|one| std::fs::canonicalize(other).is_ok_and(|other| one == other))
 }
 
 /// The cluster that is to stop: the one that runs on the data directory; where the user named none, also one that the kubeconfig leads to.
@@ -75,18 +90,28 @@ async fn until_gone(connection: &Connection) -> Result<()> {
 }
 
 /// Deletes a data directory and its keys, and nothing that is not one.
-fn delete(directory: &Path) -> Result<()> {
+async fn delete(directory: &Path) -> Result<()> {
     if !directory.exists() {
         return Ok(());
     }
-    let mut left = 50;
+    let (mut left, mut asked) = (50, false);
     // The process that held it may still be writing its last bytes.
     while let Err(error) = coracle::delete_data(directory) {
         left -= 1;
         if left == 0 || error.kind() == coracle::ErrorKind::Invalid {
             return Err(error.into());
         }
-        std::thread::sleep(Duration::from_millis(100));
+        // A cluster that was killed has left what its containers wrote, each as a user of its own.
+        if !asked
+            && let Some(socket) = docker_socket(&Docker::Auto)
+            && directory.join("docker").exists()
+        {
+            asked = true;
+            if let Err(error) = coracle::delete_container_files(directory, &socket).await {
+                note(&error.to_string());
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
     say(&format!("Deleted {}.", directory.display()));
     Ok(())

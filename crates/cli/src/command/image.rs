@@ -65,7 +65,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
 /// Gives a running cluster an image.
 pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> Result<()> {
     let path = format!("{PATH}?name={}", encode(name));
-    let (code, body) = connection.send(Method::PUT, &path, Some("application/wasm"), read(file)?).await?;
+    let (code, body) = connection.send(Method::PUT, &path, Some("application/octet-stream"), read(file)?).await?;
     if code != 200 {
         let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = status["message"].as_str().unwrap_or("the server did not say why");

@@ -1,26 +1,38 @@
 //! `coracle join`: make this machine one more member of a cluster, and keep it running.
 
 use std::io::Read as _;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 
 use super::up;
 use crate::args::{Join, Up};
+use crate::connection;
 
 /// The longest token file that is read.
 const TOKEN_BYTES_MAX: u64 = 4096;
+/// Where a machine that joins serves the API when nobody says otherwise: the others have to reach it.
+const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6443);
 
 pub(crate) async fn run(join: Join) -> Result<()> {
+    let data_dir = match &join.which.data_dir {
+        Some(directory) => directory.clone(),
+        None => connection::default_data_dir()?,
+    };
+    let last = coracle::last_address(&data_dir)?;
     let token = match (&join.token, &join.token_file) {
         (Some(token), _) => token.clone(),
         (None, Some(file)) => read(file)?,
-        (None, None) => bail!("the token is missing"),
+        (None, None) if last.is_some() => String::new(),
+        (None, None) => {
+            bail!("this machine is no member yet: join with a token, which `coracle token create` on a member gives")
+        }
     };
     let how = up::Joining { address: join.address, token, worker: join.worker };
     let up = Up {
         manifests: Vec::new(),
-        listen: Some(join.listen),
+        listen: join.listen.or_else(|| last.is_none().then_some(LISTEN)),
         name: join.name,
         lan: join.lan,
         feature_level: coracle::FEATURE_LEVEL,
@@ -31,6 +43,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         fake_nodes: 0,
         node_grace: None,
         pod_toleration: None,
+        deny_service_external_ips: None,
         docker: join.docker,
         registries: join.registries,
         network: join.network,

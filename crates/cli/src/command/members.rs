@@ -40,7 +40,9 @@ async fn list(which: &Which) -> Result<()> {
     let list = connection::connect(which).await?.get(PATH).await?;
     let members = list["members"].as_array().cloned().unwrap_or_default();
     if members.is_empty() {
-        say("The cluster has one member, and keeps no list.");
+        say(
+            "The cluster has one member. It can have others once it listens at an address that they reach: `coracle up --listen 0.0.0.0:6443`.",
+        );
         return Ok(());
     }
     let commit = members.iter().filter_map(|member| member["status"]["commit"].as_u64()).max().unwrap_or(0);
@@ -48,6 +50,11 @@ async fn list(which: &Which) -> Result<()> {
     let rows: Vec<[String; 8]> =
         std::iter::once(titles).chain(members.iter().map(|member| row(member, commit))).collect();
     table(&rows);
+    if !members.iter().any(|member| member["status"]["role"] == "Leader") {
+        say(
+            "No member leads: more than half of those that vote must run and reach each other. Until then nothing can be changed.",
+        );
+    }
     if let Some(line) = upgrade(&members, list["featureLevel"].as_u64()) {
         say(&line);
     }

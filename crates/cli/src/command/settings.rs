@@ -6,22 +6,24 @@ use serde_json::{Map, Value};
 
 use crate::args::Settings;
 use crate::connection;
-use crate::terminal::say;
+use crate::terminal::{note, say};
 
 /// The settings as the command line calls them, and as the cluster does.
-const NAMES: [(&str, &str); 3] = [
+const NAMES: [(&str, &str); 4] = [
     ("node-grace", "nodeGraceSeconds"),
     ("pod-toleration", "podTolerationSeconds"),
     ("voter-silence", "voterSilenceSeconds"),
+    ("deny-service-external-ips", "denyServiceExternalIPs"),
 ];
 const PATH: &str = "/coracle/v1/settings";
 
 pub(crate) async fn run(asked: Settings) -> Result<()> {
     let connection = connection::connect(&asked.which).await?;
     let mut changes = Map::new();
-    let values = [asked.node_grace, asked.pod_toleration, asked.voter_silence];
-    for ((_, field), value) in NAMES.iter().zip(values) {
-        changes.extend(value.map(|value| ((*field).to_owned(), value.into())));
+    let deny = asked.deny_service_external_ips.map(Value::from);
+    let times = [asked.node_grace, asked.pod_toleration, asked.voter_silence].map(|time| time.map(Value::from));
+    for ((_, field), value) in NAMES.iter().zip(times.into_iter().chain([deny])) {
+        changes.extend(value.map(|value| ((*field).to_owned(), value)));
     }
     let settings = if changes.is_empty() {
         connection.get(PATH).await?
@@ -29,7 +31,13 @@ pub(crate) async fn run(asked: Settings) -> Result<()> {
         connection.json(Method::PUT, PATH, "application/json", &Value::Object(changes)).await?.1
     };
     for (name, field) in NAMES {
-        say(&format!("{name:<16}{}s", settings[field]));
+        let unit = if settings[field].is_number() { "s" } else { "" };
+        say(&format!("{name:<27}{}{unit}", settings[field]));
+    }
+    if asked.pod_toleration.is_some() {
+        note(
+            "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them",
+        );
     }
     Ok(())
 }

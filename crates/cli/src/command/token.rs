@@ -1,12 +1,14 @@
 //! `coracle token`: what lets other machines join.
 
+use std::net::SocketAddr;
+
 use anyhow::{Context as _, Result};
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{TokenCommand, Which};
 use crate::connection::{self, Connection};
-use crate::terminal::{say, table};
+use crate::terminal::{note, say, table};
 
 const PATH: &str = "/coracle/v1/tokens";
 
@@ -14,8 +16,15 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create { ttl, uses, description, which } => {
             let asked = json!({ "ttlSeconds": ttl, "uses": uses, "description": description });
+            let connection = connection::connect(&which).await?;
             // Alone on the standard output, for scripts.
-            say(&create(&connection::connect(&which).await?, &asked).await?);
+            say(&create(&connection, &asked).await?);
+            let servers = super::members::servers(&super::members::read(&connection).await?);
+            if !servers.is_empty() && servers.iter().all(|server| is_loopback(server)) {
+                note(
+                    "no other machine reaches this cluster yet: start it again with `coracle up --listen 0.0.0.0:6443`",
+                );
+            }
             Ok(())
         }
         TokenCommand::List { which } => list(&which).await,
@@ -28,6 +37,12 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// Whether the URL of a member leads to this machine alone.
+fn is_loopback(server: &str) -> bool {
+    let address = server.strip_prefix("https://").and_then(|address| address.parse::<SocketAddr>().ok());
+    address.is_some_and(|address| address.ip().is_loopback())
 }
 
 /// Whether the cluster still knows a token, and it has not expired.

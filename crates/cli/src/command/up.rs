@@ -22,6 +22,9 @@ use crate::terminal::say;
 const PORT_TRIES: u32 = 20;
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The reason of the Event by which a Service says that its node port could not be opened.
+const NODE_PORT_FAILED: &str = "FailedToOpenNodePort";
+
 /// How this machine joins a cluster that others have.
 #[derive(Debug)]
 pub(super) struct Joining {
@@ -65,19 +68,21 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     {
         let connection = Connection::to(&entry)?;
         if connection.is_alive().await {
-            return on_running(&entry, &connection, &manifests).await;
+            return match joining {
+                Some(joining) => meet(&connection, &joining.address).await,
+                None => on_running(&entry, &connection, &manifests).await,
+            };
         }
     }
     let cluster = start(&up, joining, data_dir.as_deref()).await?;
     let mut context = None;
     let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, &mut context).await;
-    match (&data_dir, context) {
-        (Some(directory), _) => {
-            let _ = fs::remove_file(directory.join("server.json"));
-        }
+    forget_server(data_dir.as_deref());
+    if data_dir.is_none()
+        && let Some((path, context)) = context
+    {
         // The cluster is gone for good, and its context with it.
-        (None, Some((path, context))) => kubeconfig::remove(&path, &context)?,
-        (None, None) => {}
+        kubeconfig::remove(&path, &context)?;
     }
     let failure = cluster.failure().map(str::to_owned);
     cluster.shutdown().await;
@@ -96,13 +101,52 @@ async fn on_running(entry: &Entry, connection: &Connection, manifests: &Manifest
     reach(connection, &entry.server, None).await
 }
 
+/// The member runs already, and misses others: it is told where one of them is.
+async fn meet(connection: &Connection, address: &str) -> Result<()> {
+    let path = format!("/coracle/v1/members/meet?address={address}");
+    let (_, met) = connection.json(Method::POST, &path, "application/json", &Value::Null).await?;
+    say(&format!("Found {} at {address}; `coracle members` shows who is there.", met["name"].as_str().unwrap_or("it")));
+    Ok(())
+}
+
+/// Leaves word in the data directory of where the API is served, for other commands.
+fn write_server(directory: &Path, address: SocketAddr) -> Result<()> {
+    let file = ServerFile { server: server_at(address), pid: std::process::id() };
+    let path = directory.join("server.json");
+    fs::write(&path, serde_json::to_vec(&file)?).with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn forget_server(directory: Option<&Path>) {
+    if let Some(directory) = directory {
+        let _ = fs::remove_file(directory.join("server.json"));
+    }
+}
+
+/// The URL by which this machine reaches an API server that listens at an address.
+fn server_at(address: SocketAddr) -> String {
+    let host = if address.ip().is_unspecified() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { address.ip() };
+    format!("https://{}", SocketAddr::new(host, address.port()))
+}
+
+/// Says whom a start waits for, and what helps where they are not found.
+fn say_whom_it_waits_for(data_dir: Option<&Path>) {
+    let members = data_dir.map(coracle::last_members).and_then(Result::ok).unwrap_or_default();
+    if members.is_empty() {
+        say("Waiting for the other members: more than half of those that vote must run.");
+        return;
+    }
+    say(&format!("Waiting for other members, more than half of those that vote must run: {}.", members.join(", ")));
+    say(
+        "Members that moved are found on the same network. If they are not, run here: coracle join ADDRESS:PORT, of any of them.",
+    );
+}
+
 async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Result<Cluster> {
     let last = data_dir.map(coracle::last_address).transpose()?.flatten();
     let listen = up.listen.or(last).unwrap_or(LISTEN);
     let mut builder = Cluster::builder().listen(listen).members(up.members).nodes(up.nodes).fake_nodes(up.fake_nodes);
     builder = builder.max_pods(up.max_pods);
-    let node_ports = node_ports_at(listen.ip());
-    builder = builder.node_port_address(node_ports).feature_level(up.feature_level);
+    builder = builder.feature_level(up.feature_level);
     if let Some(name) = &up.name {
         builder = builder.name(name);
     }
@@ -112,11 +156,18 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
     if let Some(toleration) = up.pod_toleration {
         builder = builder.pod_toleration(Duration::from_secs(toleration));
     }
+    if let Some(deny) = up.deny_service_external_ips {
+        builder = builder.deny_service_external_ips(deny);
+    }
     if up.lan {
         builder = builder.lan();
     }
     if let Some(Joining { address, token, worker }) = joining {
-        say(&format!("Joining the cluster at {address}."));
+        if last.is_some() {
+            say(&format!("This machine is a member already. It looks for the others at {address}, too."));
+        } else {
+            say(&format!("Joining the cluster at {address}."));
+        }
         builder = builder.join(address, token).start_timeout(JOIN_WAIT);
         if worker {
             builder = builder.worker();
@@ -137,9 +188,9 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
         builder = builder.docker(socket);
     }
     if up.network.host == HostNetwork::Auto {
-        builder = builder.host_network();
+        builder = builder.host_network().host_network_helper(["host-network-helper"]);
     }
-    let usual = |port| SocketAddr::new(node_ports, port);
+    let usual = |port| SocketAddr::new(listen.ip(), port);
     if let Some(address) = Network::ingress(&up.network.ingress_http, usual(80)).map_err(anyhow::Error::msg)? {
         builder = builder.ingress_http(address);
     }
@@ -167,20 +218,34 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
     let slow = tokio::time::sleep(SLOW);
     let mut slow = std::pin::pin!(slow);
     let mut told = last.is_none();
+    let mut answering = None;
     loop {
         tokio::select! {
-            started = starting.as_mut() => return Ok(started?),
-            () = stop.as_mut() => bail!("stopped before the cluster was there"),
+            started = starting.as_mut() => {
+                if started.is_err() {
+                    forget_server(answering);
+                }
+                return Ok(started?);
+            }
+            () = stop.as_mut() => {
+                forget_server(answering);
+                bail!("stopped before the cluster was there");
+            }
             () = slow.as_mut(), if !told => {
                 told = true;
-                say("Waiting for the other members: more than half of those that vote must run.");
+                say_whom_it_waits_for(data_dir);
+                // This member answers before the others are there, and then commands are wanted most.
+                if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
+                    write_server(directory, listen)?;
+                    answering = Some(directory);
+                }
             }
         }
     }
 }
 
 /// Where the Docker Engine is looked for, if it is.
-fn docker_socket(docker: &Docker) -> Option<PathBuf> {
+pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
     match docker {
         Docker::Off => None,
         Docker::At(path) => Some(path.clone()),
@@ -229,17 +294,14 @@ async fn serve(
     context: &mut Option<(PathBuf, String)>,
 ) -> Result<()> {
     let address = cluster.address().context("the cluster does not listen")?;
-    let host = if address.ip().is_unspecified() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { address.ip() };
     let entry = Entry {
-        server: format!("https://{}", SocketAddr::new(host, address.port())),
+        server: server_at(address),
         ca_certificate: cluster.ca_certificate().to_owned(),
         token: cluster.token().to_owned(),
         servers: Vec::new(),
     };
     if let Some(directory) = data_dir {
-        let file = ServerFile { server: entry.server.clone(), pid: std::process::id() };
-        let path = directory.join("server.json");
-        fs::write(&path, serde_json::to_vec(&file)?).with_context(|| format!("cannot write {}", path.display()))?;
+        write_server(directory, address)?;
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
     let written = kubeconfig::write(&path, &entry, &Owner::new(data_dir))?;
@@ -247,7 +309,7 @@ async fn serve(
     say(&format!("Coracle {} serves Kubernetes at {}.", env!("CARGO_PKG_VERSION"), entry.server));
     for id in cluster.members().into_iter().skip(1) {
         if let Some(address) = cluster.member(id).address() {
-            say(&format!("Member {id} serves it at https://{}.", SocketAddr::new(host, address.port())));
+            say(&format!("Member {id} serves it at {}.", server_at(address)));
         }
     }
     if let Some(address) = cluster.dns_address() {
@@ -282,11 +344,6 @@ async fn serve(
         () = follow_members(&connection, &path, &written.context, &entry) => {}
     }
     stopped(cluster, data_dir)
-}
-
-/// Where node ports are opened: everywhere when the API is served everywhere, and else for this machine alone.
-fn node_ports_at(listen: IpAddr) -> IpAddr {
-    if listen.is_unspecified() || listen.is_loopback() { listen } else { IpAddr::V4(Ipv4Addr::LOCALHOST) }
 }
 
 /// Says how other machines join, where they can reach this one.
@@ -414,10 +471,12 @@ fn title(object: &Value) -> String {
     }
 }
 
-/// Whether somebody listens at a node port; they are opened a moment after their Services are there.
-async fn is_open(address: SocketAddr) -> bool {
+/// Whether a node port is the Service's: the port answers, and no Event says that another program has it. Node ports are opened a moment after
+/// their Services are there.
+async fn is_open(connection: &Connection, service: &Value, address: SocketAddr) -> bool {
     for _ in 0..PORT_TRIES {
-        if tokio::net::TcpStream::connect(address).await.is_ok() {
+        let answers = tokio::net::TcpStream::connect(address).await.is_ok();
+        if answers && !is_taken(connection, service, address.port()).await {
             return true;
         }
         tokio::time::sleep(PORT_INTERVAL).await;
@@ -425,17 +484,29 @@ async fn is_open(address: SocketAddr) -> bool {
     false
 }
 
+/// Whether the newest Events of a Service say that its node port could not be opened.
+async fn is_taken(connection: &Connection, service: &Value, port: u16) -> bool {
+    let uid = service["metadata"]["uid"].as_str().unwrap_or_default();
+    let namespace = service["metadata"]["namespace"].as_str().unwrap_or_default();
+    let path = format!(
+        "/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid},reason%3D{NODE_PORT_FAILED}"
+    );
+    let events = connection.get(&path).await.unwrap_or_default();
+    let says = |event: &Value| event["message"].as_str().is_some_and(|message| message.contains(&format!(" {port} ")));
+    events["items"].as_array().into_iter().flatten().any(says)
+}
+
 /// Says how to reach what runs beside this server.
 async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Path, &Written)>) -> Result<()> {
     let own = server.strip_prefix("https://").and_then(|address| address.parse::<SocketAddr>().ok());
-    let host = own.map(|own| own.ip()).filter(IpAddr::is_loopback).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let host = own.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |own| own.ip());
     let services = connection.get("/api/v1/services").await?;
     for service in services["items"].as_array().into_iter().flatten() {
         for port in service["spec"]["ports"].as_array().into_iter().flatten() {
             if let Some(node_port) = port["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()) {
                 let address = SocketAddr::new(host, node_port);
                 let name = service["metadata"]["name"].as_str().unwrap_or_default();
-                if is_open(address).await {
+                if is_open(connection, service, address).await {
                     say(&format!("Service {name}: http://{address}"));
                 } else {
                     say(&format!(

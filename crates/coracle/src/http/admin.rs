@@ -16,9 +16,8 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Response};
 use serde_json::{Value, json};
 
-use super::{body, method, passed_headers, query, read_body};
+use super::{body, method, passed_headers, query, read_body, upload};
 use crate::brain::Message;
-use crate::images::IMAGE_BYTES_MAX;
 use crate::join::{self, CA_PATH, JOIN_PATH};
 use crate::process::{Order, Process};
 use crate::settings;
@@ -64,13 +63,7 @@ pub(super) async fn serve(
             Ok(json_response(&json!({ "images": images })))
         }
         ("/coracle/v1/images", &Method::PUT) => {
-            let name = name(parts)?;
-            let bytes = read_body(process, body, IMAGE_BYTES_MAX).await?;
-            let process = Arc::clone(process);
-            let imported = tokio::task::spawn_blocking(move || process.images.import(&name, &bytes)).await;
-            let record =
-                imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))??;
-            Ok(json_response(&json!(record)))
+            Ok(json_response(&json!(upload::image(process, name(parts)?, body).await?)))
         }
         ("/coracle/v1/images", &Method::DELETE) => {
             process.images.remove(&name(parts)?)?;
@@ -89,6 +82,7 @@ pub(super) async fn serve(
             change_member(process, parts, Wants::Voter).await?;
             Ok(json_response(&json!({})))
         }
+        ("/coracle/v1/members/meet", &Method::POST) => Ok(json_response(&meet(process, parts).await?)),
         ("/coracle/v1/members/stop", &Method::POST) => stop_member(process, parts, &user).await,
         ("/coracle/v1/members/start", &Method::POST) => {
             let member = named_member(&process.view(), parts)?;
@@ -137,6 +131,7 @@ pub(super) async fn serve(
             | "/coracle/v1/snapshot"
             | "/coracle/v1/users"
             | "/coracle/v1/members"
+            | "/coracle/v1/members/meet"
             | "/coracle/v1/members/remove"
             | "/coracle/v1/members/promote"
             | "/coracle/v1/members/transfer-leader"
@@ -176,7 +171,14 @@ pub(super) async fn let_in(process: &Process, parts: &Parts, body: Body) -> Resu
 async fn members(process: &Process) -> Value {
     let view = process.view();
     let cluster = ClusterRecord::of(&view);
-    let records = MemberRecord::all(&view).into_iter().filter(stays);
+    let mut records = MemberRecord::all(&view);
+    if records.is_empty()
+        && let Some(network) = process.peers.network()
+    {
+        // After a start the view is empty until a leader is there, and the list is wanted most while none is.
+        records = network.roster.records();
+    }
+    let records = records.into_iter().filter(stays);
     let members = records.map(|record| {
         let level = cluster.levels.get(&record.id).copied();
         member(process, record, level)
@@ -191,6 +193,20 @@ async fn member(process: &Process, record: MemberRecord, level: Option<u32>) -> 
         "id": record.id, "name": record.name, "addresses": record.addresses, "wants": record.wants,
         "status": status, "version": version, "featureLevel": level,
     })
+}
+
+/// Looks for other members at the address of the query, where a user knows that one is.
+async fn meet(process: &Process, parts: &Parts) -> Result<Value, Status> {
+    let pairs = query(parts.uri.query().unwrap_or_default());
+    let address = pairs.iter().find(|(key, _)| key == "address").map(|(_, value)| value.as_str()).unwrap_or_default();
+    let Some(network) = process.peers.network() else {
+        return Err(Status::bad_request("the members of this cluster share a process: they have not moved"));
+    };
+    let met = network.meet(address).await.map_err(|why| {
+        Status::bad_request(format!("no other member is found at {address:?}: {why}; the address is HOST:PORT"))
+    })?;
+    let name = network.roster.named(met).map_or_else(|| format!("member {}", met.0), |(_, name, _)| name);
+    Ok(json!({ "id": met, "name": name }))
 }
 
 /// Changes what a member is to be. The leader brings the group to it.

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::extract::WebSocketUpgrade;
+use axum::extract::ws::{Message, Utf8Bytes};
 use bytes::{Bytes, BytesMut};
+use coracle_api::{Reason, Status};
 use coracle_apiserver::Watcher;
 use coracle_base::Instant;
 use coracle_store::View;
-use futures_util::stream;
-use http::Response;
+use futures_util::{Stream, StreamExt as _, stream};
+use http::header::ORIGIN;
+use http::{HeaderMap, HeaderValue, Response};
 use tokio::sync::watch::Receiver;
 
 use super::fair::StreamPlace;
@@ -30,12 +34,7 @@ pub(super) fn respond(
     place: Option<Arc<StreamPlace>>,
 ) -> Response<Body> {
     let fields = watcher.headers();
-    let state =
-        State { process: Arc::clone(process), watcher, views: process.views.clone(), closed: false, _place: place };
-    let frames = stream::unfold(state, |mut state| async move {
-        let frames = next(&mut state).await?;
-        Some((Ok::<_, std::convert::Infallible>(frames), state))
-    });
+    let frames = frames(process, watcher, place).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
     let mut response = Response::new(Body::from_stream(frames));
     let headers = response.headers_mut();
     for (name, value) in fields {
@@ -47,15 +46,56 @@ pub(super) fn respond(
     response
 }
 
+/// The same frames over a WebSocket, each a message of text. As in Kubernetes a client has to say where it comes from, and may name one
+/// subprotocol, whichever it is: it changes nothing.
+pub(super) fn tell(
+    process: &Arc<Process>,
+    watcher: Box<Watcher>,
+    place: Option<Arc<StreamPlace>>,
+    mut websocket: WebSocketUpgrade,
+    headers: &HeaderMap,
+) -> Result<Response<Body>, Status> {
+    if headers.get(ORIGIN).is_none_or(HeaderValue::is_empty) {
+        let why = "unable to upgrade: a watch over a WebSocket needs the header Origin";
+        return Err(Status::failure(403, Some(Reason::Forbidden), why));
+    }
+    let named: Vec<_> = websocket.requested_protocols().filter(|name| !name.is_empty()).cloned().collect();
+    match <[_; 1]>::try_from(named) {
+        Ok([protocol]) => websocket.set_selected_protocol(protocol),
+        Err(none) if none.is_empty() => {}
+        Err(_) => return Err(Status::bad_request("unable to upgrade: a watch has one subprotocol at most")),
+    }
+    let stall = process.access.requests.limits().stall;
+    let messages = frames(process, watcher, place).flat_map(|frames| {
+        let texts = frames.into_iter().map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
+        stream::iter(texts.map(Message::Text))
+    });
+    Ok(coracle_network::tunnel::tell(websocket, messages, stall, None))
+}
+
+/// The frames of a watch as they come, several at once where there are several.
+fn frames(
+    process: &Arc<Process>,
+    watcher: Box<Watcher>,
+    place: Option<Arc<StreamPlace>>,
+) -> impl Stream<Item = Vec<Bytes>> + Send + use<> {
+    let state =
+        State { process: Arc::clone(process), watcher, views: process.views.clone(), closed: false, _place: place };
+    stream::unfold(state, |mut state| async move {
+        let frames = next(&mut state).await?;
+        Some((frames, state))
+    })
+}
+
 /// The next frames; `None` at the end.
-async fn next(state: &mut State) -> Option<Bytes> {
+async fn next(state: &mut State) -> Option<Vec<Bytes>> {
     while !state.closed {
         let view = state.views.borrow_and_update().clone();
         let poll = state.watcher.poll(&view, state.process.now());
         drop(view);
         state.closed = poll.closed;
         if !poll.frames.is_empty() {
-            return Some(join(poll.frames));
+            return Some(poll.frames);
         }
         if !state.closed {
             wait(state, poll.wake_at).await;

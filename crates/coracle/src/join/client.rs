@@ -41,6 +41,19 @@ pub(crate) struct JoinOptions {
     pub(crate) worker: bool,
 }
 
+impl JoinOptions {
+    /// The address, without what belongs to a URL.
+    pub(crate) fn host_and_port(&self) -> &str {
+        self.address.trim_start_matches("https://").trim_end_matches('/')
+    }
+
+    /// Whether the token is for the cluster that a directory has a member of. A member needs no token to find the others again.
+    pub(crate) fn is_for(&self, directory: &DataDirectory) -> bool {
+        let Some(token) = JoinToken::parse(&self.token) else { return self.token.is_empty() };
+        Identity::certificate_of(directory).and_then(|own| ca_hash(&own)).is_some_and(|own| own == token.ca)
+    }
+}
+
 /// Joins: when it returns, the directory is that of a member.
 pub(crate) async fn join(
     options: &JoinOptions,
@@ -53,7 +66,7 @@ pub(crate) async fn join(
         Error::new(ErrorKind::Join, what)
     };
     let token = JoinToken::parse(&options.token).ok_or_else(not_a_token)?;
-    let address = options.address.trim_start_matches("https://").trim_end_matches('/');
+    let address = options.host_and_port();
     let authority = authority(address, &token).await?;
     let application = Application {
         credential: token.credential,

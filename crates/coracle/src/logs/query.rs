@@ -40,6 +40,8 @@ pub(crate) struct Reader {
     changes: watch::Receiver<(u64, bool)>,
     /// The number of the next line.
     next: u64,
+    /// What was sent ends in the middle of a line: the part that follows has no time of its own.
+    in_line: bool,
     since: Option<Timestamp>,
     left: Option<u64>,
     done: bool,
@@ -80,7 +82,8 @@ impl LogStore {
         let next = first_line(log, &query, since);
         let (changes, left) = (log.changes.subscribe(), query.options.limit_bytes);
         drop(instances);
-        Some(Reader { logs: SharedLogs::clone(logs), query, number, changes, next, since, left, done: false })
+        let logs = SharedLogs::clone(logs);
+        Some(Reader { logs, query, number, changes, next, in_line: false, since, left, done: false })
     }
 }
 
@@ -145,11 +148,12 @@ impl Reader {
             if !is_wanted(&self.query, self.since, line.stream, line.at) {
                 continue;
             }
-            if self.query.options.timestamps {
+            if self.query.options.timestamps && !self.in_line {
                 out.put_slice(line.at.rfc3339_nano().as_bytes());
                 out.put_u8(b' ');
             }
             out.put_slice(&line.text);
+            self.in_line = !line.text.ends_with(b"\n");
         }
         self.next = log.first + log.lines.len() as u64;
         if let Some(left) = &mut self.left {

@@ -42,6 +42,40 @@ async fn lines_come_out_as_they_were_written_with_times_and_tails() {
 }
 
 #[tokio::test]
+async fn a_line_that_was_cut_has_its_time_once() {
+    let logs = SharedLogs::default();
+    let long = "x".repeat(LINE_BYTES_MAX + 1);
+    logs.append(&id(0), LogStream::Stdout, long.as_bytes(), at(1));
+    logs.append(&id(0), LogStream::Stdout, b"\nnext\n", at(2));
+    let all = read(&logs, LogOptions { timestamps: true, ..LogOptions::default() }).await.unwrap();
+    assert_eq!(all, format!("1970-01-01T00:00:01.000000000Z {long}\n1970-01-01T00:00:02.000000000Z next\n"));
+}
+
+#[tokio::test]
+async fn a_last_line_without_its_newline_is_there_even_when_it_is_read_after_the_end() {
+    let logs = SharedLogs::default();
+    logs.append(&id(0), LogStream::Stdout, b"first\n", at(1));
+    logs.ended(&id(0), false);
+    logs.append(&id(0), LogStream::Stdout, b"last", at(2));
+    assert_eq!(read(&logs, LogOptions::default()).await.unwrap(), "first\nlast");
+}
+
+#[tokio::test]
+async fn how_a_container_ended_while_no_process_looked_is_kept() {
+    let directory = tempfile::tempdir().unwrap();
+    let logs = SharedLogs::default();
+    logs.keep_in(directory.path()).unwrap();
+    logs.append(&id(0), LogStream::Stdout, b"before\n", at(1));
+    let next = SharedLogs::default();
+    next.keep_in(directory.path()).unwrap();
+    next.ended(&id(0), true);
+    let last = SharedLogs::default();
+    last.keep_in(directory.path()).unwrap();
+    let first = LogOptions { instance: Some("first".into()), ..LogOptions::default() };
+    assert_eq!(read(&last, first).await.unwrap(), "before\n");
+}
+
+#[tokio::test]
 async fn the_first_failure_and_the_last_five_instances_are_kept() {
     let logs = SharedLogs::default();
     for instance in 0..10 {

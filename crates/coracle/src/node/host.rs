@@ -43,7 +43,12 @@ impl RuntimeHost for Host {
                 }
             }
             RuntimeEvent::Existing(existing) => {
-                existing.iter().filter(|found| found.exit.is_none()).for_each(|found| self.logs.resumed(&found.id));
+                for found in existing {
+                    match &found.exit {
+                        None => self.logs.resumed(&found.id),
+                        Some(exit) => self.logs.ended(&found.id, exit.code != 0),
+                    }
+                }
             }
             RuntimeEvent::SandboxRemoved { pod } => self.logs.sandbox_removed(pod),
             _ => {}
@@ -62,8 +67,8 @@ impl RuntimeHost for Host {
         self.logs.append(container, stream, bytes, at);
     }
 
-    fn logged_until(&self, container: &ContainerId) -> Option<Timestamp> {
-        self.logs.written_until(container)
+    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
+        self.logs.written_until(container, stream)
     }
 
     fn connect(&self, from: &Uid, to: Destination) -> Connecting {

@@ -124,8 +124,8 @@ impl RuntimeHost for Part {
         self.host.log_at(container, stream, at, bytes);
     }
 
-    fn logged_until(&self, container: &ContainerId) -> Option<Timestamp> {
-        self.host.logged_until(container)
+    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
+        self.host.logged_until(container, stream)
     }
 
     fn connect(&self, from: &Uid, to: Destination) -> Connecting {
@@ -192,7 +192,7 @@ impl Runtimes {
             if is_wasm {
                 return wasm.command(command);
             }
-            if policy != PullPolicy::Always && docker.give_present(pull, &image).await {
+            if docker.give_present(pull, &image, policy).await {
                 return;
             }
             lock(&known.either).insert(pull, command.clone());

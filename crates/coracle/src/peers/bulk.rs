@@ -33,9 +33,12 @@ use tower::ServiceExt as _;
 use super::credentials::BULK;
 use super::network::{Accepted, Network, late};
 use super::passage::{self, Passage};
+use super::roster::Verdict;
 use super::snapshot::{PIECE_BYTES, StateId};
+use super::tied::Tied;
 use super::{MemberReport, SentSnapshot};
 use crate::brain::Message;
+use crate::http::fair::StreamPlace;
 use crate::http::{Trusted, body as http_body_of, read_body};
 
 /// Who asks, of a request that is passed on.
@@ -92,7 +95,7 @@ struct Dial {
 impl Network {
     /// A connection for one request after another.
     async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
-        let stream = self.connect(to, BULK).await?;
+        let stream = Tied::new(self.connect(to, BULK).await?, to, &self.roster);
         let (sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         self.runtime.spawn(connection.with_upgrades());
@@ -101,6 +104,9 @@ impl Network {
 
     /// How a member stands; `None` when it does not answer.
     pub(super) async fn report(&self, to: MemberId) -> Option<MemberReport> {
+        if self.is_silent(to) {
+            return None;
+        }
         let asked = async {
             let mut sender = self.bulk(to).await.ok()?;
             let response = sender.send_request(request(Method::GET, "/status", Body::empty())).await.ok()?;
@@ -110,8 +116,23 @@ impl Network {
         timeout(super::STATUS_WAIT, asked).await.ok()?
     }
 
+    /// Where other members are, as one that is reached knows; nothing when it does not answer.
+    pub(super) async fn whereabouts(&self, at: MemberId, of: &[MemberId]) -> Vec<(MemberId, Vec<String>)> {
+        let asked = async {
+            let body = Body::from(serde_json::to_vec(of).unwrap_or_default());
+            let mut sender = self.bulk(at).await?;
+            answered(&mut sender, request(Method::POST, "/whereabouts", body)).await
+        };
+        let told: Vec<(MemberId, Vec<String>)> =
+            timeout(super::STATUS_WAIT, asked).await.ok().and_then(io::Result::ok).unwrap_or_default();
+        told.into_iter().filter(|(member, _)| of.contains(member)).collect()
+    }
+
     /// What the nodes of a member use; nothing when it does not answer.
     pub(super) async fn usage(&self, of: MemberId) -> Vec<NodeUsage> {
+        if self.is_silent(of) {
+            return Vec::new();
+        }
         let asked = async {
             let mut sender = self.bulk(of).await.ok()?;
             let response = sender.send_request(request(Method::GET, "/usage", Body::empty())).await.ok()?;
@@ -185,18 +206,22 @@ impl Network {
         timeout(ANSWER_WAIT, dialing).await.map_err(|_| failed(&late()))?
     }
 
-    /// Has a member answer a request of a user as if it had come there.
+    /// Has a member answer a request of a user as if it had come there. `place` is held as long as a connection that switches protocols.
     pub(crate) async fn pass_on(
         &self,
         to: MemberId,
         user: &UserInfo,
         parts: &mut Parts,
         body: Body,
+        place: Option<Arc<StreamPlace>>,
     ) -> Result<Response<Body>, Status> {
         let unreachable = |error: &dyn std::fmt::Display| {
-            let message = format!("the pod's node cannot be asked, it belongs to member {}: {error}", to.0);
+            let message = format!("the pod's node cannot be asked, it is on {}: {error}", self.roster.name(to));
             Status::failure(502, Some(coracle_api::Reason::InternalError), message)
         };
+        if self.is_silent(to) {
+            return Err(unreachable(&"it does not answer"));
+        }
         let mut sender = self.bulk(to).await.map_err(|error| unreachable(&error))?;
         let upgrade = parts.extensions.remove::<OnUpgrade>();
         let mut request = Request::new(body);
@@ -214,10 +239,15 @@ impl Network {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let there = hyper::upgrade::on(&mut response);
             if let Some(here) = upgrade {
+                let shutdown = self.shutdown.clone();
                 self.runtime.spawn(async move {
-                    if let (Ok(here), Ok(there)) = (here.await, there.await) {
-                        let _ = both_ways(TokioIo::new(here), TokioIo::new(there)).await;
-                    }
+                    let _place = place;
+                    let carried = async {
+                        if let (Ok(here), Ok(there)) = (here.await, there.await) {
+                            let _ = both_ways(TokioIo::new(here), TokioIo::new(there)).await;
+                        }
+                    };
+                    shutdown.run_until_cancelled(carried).await;
                 });
             }
             return Ok(response.map(|_| Body::empty()));
@@ -302,12 +332,17 @@ fn user_of(value: &HeaderValue) -> Option<UserInfo> {
     Some(UserInfo { name, uid, groups, extra })
 }
 
-/// Answers a member, until its connection ends.
-pub(super) async fn serve(network: &Arc<Network>, from: MemberId, stream: Accepted) {
+/// Answers a member with this key, until its connection ends or it is removed.
+pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, String), stream: Accepted) {
+    let stream = Tied::new(stream, from, &network.roster);
     let service = hyper::service::service_fn(|request: Request<IncomingBody>| {
         let network = Arc::clone(network);
+        let verdict = network.roster.verdict(from, &identity);
         async move {
-            let answered = answer(&network, from, request.map(Body::new)).await;
+            let answered = match verdict {
+                Verdict::Known => answer(&network, from, request.map(Body::new)).await,
+                _ => Err((StatusCode::FORBIDDEN, "it is no member any more".to_owned())),
+            };
             let answered = answered.unwrap_or_else(|(code, why)| text(code, why));
             Ok::<_, std::convert::Infallible>(answered.map(Ending::new))
         }
@@ -349,6 +384,15 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into() }))
         }
         (Method::GET, "/usage") => Ok(json(&process.nodes.usage.all())),
+        (Method::POST, "/whereabouts") => {
+            let body =
+                read_body(&process, request.into_body(), BODY_BYTES_MAX).await.map_err(|status| bad(status.message))?;
+            let asked: Vec<MemberId> = serde_json::from_slice(&body).map_err(bad)?;
+            // Addresses at which this member reaches nobody would send the other one astray.
+            let reached = asked.into_iter().filter(|member| network.reaches(*member));
+            let found: Vec<_> = reached.map(|member| (member, network.roster.addresses(member))).collect();
+            Ok(json(&found))
+        }
         (Method::PUT, "/state") => {
             let head = request.headers().get("coracle-piece").and_then(|value| value.to_str().ok()).unwrap_or_default();
             let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use coracle_engine::PeerMessage;
 use coracle_raft::MemberId;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, ReadHalf, WriteHalf};
@@ -51,6 +52,10 @@ const ASK_AFTER: Duration = Duration::from_secs(4);
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// How long is waited before a member is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// How long an address of a member is tried alone before the next one is tried beside it (RFC 8305, section 8).
+const HEAD_START: Duration = Duration::from_millis(250);
+/// How many addresses of a member are taken of one answer.
+const HEARD_MAX: usize = 8;
 /// To how many members connections are made ahead.
 const AHEAD_MAX: usize = 16;
 /// How many connections other members have to this one at a time: old ones take a while to be found dead.
@@ -92,7 +97,7 @@ pub(super) enum Refused {
 pub(crate) struct Network {
     pub(crate) me: MemberId,
     pub(crate) credentials: Credentials,
-    pub(crate) roster: Roster,
+    pub(crate) roster: Arc<Roster>,
     /// The port that this member listens at.
     port: u16,
     pub(super) runtime: Handle,
@@ -102,7 +107,7 @@ pub(crate) struct Network {
     inbound: tokio::sync::Semaphore,
     pub(super) process: OnceLock<Weak<Process>>,
     pub(super) incoming: super::snapshot::Incoming,
-    shutdown: CancellationToken,
+    pub(super) shutdown: CancellationToken,
 }
 
 /// The way to one member.
@@ -154,7 +159,7 @@ impl Network {
         Arc::new(Self {
             me,
             credentials,
-            roster: Roster::default(),
+            roster: Arc::default(),
             port,
             runtime: Handle::current(),
             control: OnceLock::new(),
@@ -203,6 +208,73 @@ impl Network {
         links.get(&member).is_some_and(|link| !link.state.up.load(Ordering::Acquire))
     }
 
+    /// Whether a connection to a member is there.
+    pub(crate) fn reaches(&self, member: MemberId) -> bool {
+        self.links.lock().expect(UNBROKEN).get(&member).is_some_and(|link| link.state.up.load(Ordering::Acquire))
+    }
+
+    /// The members to which a connection is there.
+    pub(super) fn reached(&self) -> Vec<MemberId> {
+        self.linked(true)
+    }
+
+    /// The members to which a connection is wanted and not there.
+    pub(super) fn missing(&self) -> Vec<MemberId> {
+        self.linked(false)
+    }
+
+    fn linked(&self, up: bool) -> Vec<MemberId> {
+        let links = self.links.lock().expect(UNBROKEN);
+        links
+            .iter()
+            .filter(|(_, link)| link.state.up.load(Ordering::Acquire) == up)
+            .map(|(member, _)| *member)
+            .collect()
+    }
+
+    /// A member may be at these addresses, `HOST:PORT`: they are tried at once.
+    ///
+    /// Anybody on the local network can say so: addresses are taken only of a member that is missing.
+    pub(super) fn heard(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
+        if !self.missing().contains(&member) {
+            return;
+        }
+        let known = self.roster.addresses(member);
+        let new: Vec<String> = addresses.take(HEARD_MAX).filter(|address| !known.contains(address)).collect();
+        if new.is_empty() {
+            return;
+        }
+        tracing::info!(member = member.0, addresses = ?new, "another member may be at new addresses");
+        for address in new {
+            self.roster.heard(member, address);
+        }
+        if let Some(link) = self.links.lock().expect(UNBROKEN).get(&member) {
+            link.state.again.notify_one();
+        }
+    }
+
+    /// Looks which member of the cluster answers at an address that a user names, and connects to it.
+    pub(crate) async fn meet(self: &Arc<Self>, address: &str) -> Result<MemberId, String> {
+        let mut why = "the cluster has no other members".to_owned();
+        for member in self.roster.others(self.me) {
+            match self.connect_at(member, address, CONTROL).await {
+                Ok(_) => {
+                    self.roster.heard(member, address.to_owned());
+                    if let Some(link) = self.link(member) {
+                        link.state.again.notify_one();
+                    }
+                    return Ok(member);
+                }
+                // Who answers is another member, or none of this cluster.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    why = "no member of this cluster answers there".into();
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Err(why)
+    }
+
     fn link(self: &Arc<Self>, to: MemberId) -> Option<Link> {
         let mut links = self.links.lock().expect(UNBROKEN);
         if let Some(link) = links.get(&to) {
@@ -235,6 +307,7 @@ impl Network {
                     state.up.store(true, Ordering::Release);
                     let ended = tokio::select! {
                         ended = carry(stream, &mut messages) => ended,
+                        () = self.roster.until(|roster| roster.is_removed(to)) => no_member(),
                         () = self.shutdown.cancelled() => return,
                     };
                     state.up.store(false, Ordering::Release);
@@ -295,16 +368,42 @@ impl Network {
         }
     }
 
-    /// A connection to a member, by whatever address answers with its certificate.
+    /// A connection to a member, by whatever address answers first with its certificate.
     pub(super) async fn connect(&self, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, "no address of it is known");
-        for address in self.roster.addresses(to) {
-            match self.connect_at(to, &address, protocol).await {
-                Ok(stream) => return Ok(stream),
-                Err(error) => last = io::Error::new(error.kind(), format!("{address}: {error}")),
+        let addresses = self.roster.addresses(to);
+        let mut waiting = addresses.iter();
+        let mut tried = FuturesUnordered::new();
+        loop {
+            if let Some(address) = waiting.next() {
+                tried.push(async move {
+                    let connected = self.connect_at(to, address, protocol).await;
+                    let connected = connected.map(|stream| (stream, address));
+                    connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
+                });
+            } else if tried.is_empty() {
+                return Err(last);
+            }
+            let next_turn = async {
+                if waiting.len() == 0 {
+                    std::future::pending::<()>().await;
+                }
+                tokio::time::sleep(HEAD_START).await;
+            };
+            tokio::select! {
+                Some(connected) = tried.next() => match connected {
+                    Ok((stream, address)) => {
+                        if addresses.first() != Some(address) {
+                            // The next connection begins with the address that has shown the certificate.
+                            self.roster.heard(to, address.clone());
+                        }
+                        return Ok(stream);
+                    }
+                    Err(error) => last = error,
+                },
+                () = next_turn => {}
             }
         }
-        Err(last)
     }
 
     async fn connect_at(&self, to: MemberId, address: &str, protocol: &[u8]) -> io::Result<Stream> {
@@ -317,8 +416,13 @@ impl Network {
         let connector = TlsConnector::from(self.credentials.client(protocol));
         let stream = timeout(GREETING_WAIT, connector.connect(name, stream)).await.map_err(|_| late())??;
         // Only who the list says, whatever the authority signed.
-        match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
-            Some((id, identity)) if id == to && self.roster.verdict(to, &identity) == Verdict::Known => Ok(stream),
+        let verdict = match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
+            Some((id, identity)) if id == to => self.roster.verdict(to, &identity),
+            _ => Verdict::Unknown,
+        };
+        match verdict {
+            Verdict::Known => Ok(stream),
+            Verdict::Leaving if protocol == CONTROL => Ok(stream),
             _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, "its certificate is not that of the member")),
         }
     }
@@ -333,7 +437,7 @@ impl Network {
         if !is_control {
             end_when_gone(stream.get_ref().0);
             if verdict == Verdict::Known {
-                super::bulk::serve(&self, id, stream).await;
+                super::bulk::serve(&self, (id, identity), stream).await;
             } else {
                 tracing::warn!(member = id.0, %from, "a stranger's certificate was refused");
             }
@@ -341,7 +445,7 @@ impl Network {
         }
         let Ok(Ok(hello)) = timeout(GREETING_WAIT, frame::greeting::<Hello>(&mut stream)).await else { return };
         let refused = match verdict {
-            Verdict::Known => None,
+            Verdict::Known | Verdict::Leaving => None,
             Verdict::Removed => Some(Refused::Removed),
             Verdict::Unknown => Some(Refused::Unknown),
         };
@@ -393,10 +497,6 @@ impl Network {
         let messages = async {
             loop {
                 let bytes = timeout(SILENCE_MAX, frame::read(&mut reader)).await.map_err(|_| late())??;
-                // Removed while it was connected.
-                if self.roster.verdict(from, identity) != Verdict::Known {
-                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is no member any more"));
-                }
                 if bytes.is_empty() {
                     continue;
                 }
@@ -404,14 +504,28 @@ impl Network {
                     tracing::warn!(member = from.0, %damage, "a message of another member cannot be read");
                     io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
                 })?;
-                self.tell(Message::Peer(from, message)).await;
+                let verdict = self.roster.verdict(from, identity);
+                if verdict == Verdict::Known || (verdict == Verdict::Leaving && is_part_of_leaving(&message)) {
+                    self.tell(Message::Peer(from, message)).await;
+                }
             }
         };
+        let out = |roster: &Roster| !matches!(roster.verdict(from, identity), Verdict::Known | Verdict::Leaving);
         tokio::select! {
             ended = alive => ended,
             ended = messages => ended,
+            () = self.roster.until(out) => Err(no_member()),
         }
     }
+}
+
+/// What is still taken of a member that was removed, until consensus has let it go: its vote for that, and its answers.
+fn is_part_of_leaving(message: &PeerMessage) -> bool {
+    matches!(message, PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. })
+}
+
+fn no_member() -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, "it was removed from the cluster")
 }
 
 /// The same connection, for the runtime that this is called on.
@@ -477,6 +591,7 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
+    use crate::peers::credentials::BULK;
     use crate::peers::snapshot::Incoming;
     use crate::tls::{Authority, new_key};
 
@@ -540,7 +655,34 @@ mod tests {
         let impostor = member(1, &authority).await;
         assert_eq!(impostor.greets(&other).await, "it does not know this member", "it has another key");
         other.network.roster.update(vec![one.record(Wants::Removed)]);
+        other.network.roster.regroup(vec![MemberId(2)]);
         assert_eq!(one.greets(&other).await, "this member was removed from the cluster");
+    }
+
+    #[tokio::test]
+    async fn a_member_that_is_removed_loses_its_open_connections() {
+        let authority = Authority::generate("coracle-peer-ca").unwrap();
+        let (one, other) = (member(1, &authority).await, member(2, &authority).await);
+        let roster = &other.network.roster;
+        roster.update(vec![one.record(Wants::Auto)]);
+        roster.regroup(vec![MemberId(1), MemberId(2)]);
+        assert_eq!(one.greets(&other).await, "welcome");
+        let control = one.network.greet(MemberId(2)).await.unwrap();
+        let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
+        // Each side of a connection gives up silent ones, too, but later.
+        let until_closed = |stream: Stream| async move {
+            let mut stream = stream;
+            let closed = timeout(SILENCE_MAX / 2, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+            assert!(closed.is_ok(), "it is still open");
+        };
+        bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n").await.unwrap();
+        let mut answer = [0; 12];
+        bulk.read_exact(&mut answer).await.unwrap();
+        assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
+        roster.update(vec![one.record(Wants::Removed)]);
+        until_closed(bulk).await;
+        roster.regroup(vec![MemberId(2)]);
+        until_closed(control).await;
     }
 
     #[tokio::test]

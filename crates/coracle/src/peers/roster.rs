@@ -8,9 +8,12 @@ use std::sync::RwLock;
 
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
+use tokio::sync::watch;
 
 /// How many addresses of a member are remembered beside those that the list has.
-const HINTS_MAX: usize = 4;
+const HINTS_MAX: usize = 8;
+/// The longest address of a hint: an IPv6 address with its port, or a short name.
+const HINT_BYTES_MAX: usize = 300;
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
@@ -19,6 +22,8 @@ const UNBROKEN: &str = "nothing panics while it holds the lock";
 pub(crate) enum Verdict {
     /// It belongs to the cluster.
     Known,
+    /// It was removed, and the group has not let it go yet: consensus may need its vote for that, and nothing else is taken of it.
+    Leaving,
     /// It belonged to it.
     Removed,
     /// Nobody here has heard of it, or it has another key.
@@ -30,6 +35,10 @@ pub(crate) enum Verdict {
 pub(crate) struct Roster {
     records: RwLock<BTreeMap<MemberId, MemberRecord>>,
     hints: RwLock<BTreeMap<MemberId, Vec<String>>>,
+    /// Who is in consensus' group; `None` until this member's log has said it.
+    group: RwLock<Option<Vec<MemberId>>>,
+    /// Tells of every change of the list and of the group.
+    changed: watch::Sender<()>,
 }
 
 impl Roster {
@@ -42,25 +51,58 @@ impl Roster {
                 records.insert(record.id, record);
             }
         }
+        drop(records);
+        self.changed.send_replace(());
+    }
+
+    /// Consensus' group has these members; none where this member has only just joined.
+    pub(crate) fn regroup(&self, members: Vec<MemberId>) {
+        *self.group.write().expect(UNBROKEN) = Some(members).filter(|members| !members.is_empty());
+        self.changed.send_replace(());
+    }
+
+    /// Waits until something holds of the members.
+    pub(crate) async fn until(&self, holds: impl Fn(&Self) -> bool) {
+        let mut changed = self.changed.subscribe();
+        // The sender lives as long as `self`.
+        while !holds(self) && changed.changed().await.is_ok() {}
     }
 
     /// Whether a member with this key is let in.
     pub(crate) fn verdict(&self, id: MemberId, identity: &str) -> Verdict {
         match self.records.read().expect(UNBROKEN).get(&id) {
-            Some(record) if record.wants == Wants::Removed => Verdict::Removed,
+            Some(record) if record.wants == Wants::Removed => match &*self.group.read().expect(UNBROKEN) {
+                Some(group) if !group.contains(&id) => Verdict::Removed,
+                Some(_) if record.identity == identity => Verdict::Leaving,
+                _ => Verdict::Unknown,
+            },
             Some(record) if record.identity == identity => Verdict::Known,
             _ => Verdict::Unknown,
         }
     }
 
-    /// Whether a member is gone for good.
+    /// Whether the list has a member that was not removed.
+    pub(crate) fn belongs(&self, id: MemberId) -> bool {
+        self.records.read().expect(UNBROKEN).get(&id).is_some_and(|record| record.wants != Wants::Removed)
+    }
+
+    /// Whether a member is gone for good: it was removed, and consensus does not need it any more.
     pub(crate) fn is_removed(&self, id: MemberId) -> bool {
-        self.records.read().expect(UNBROKEN).get(&id).is_some_and(|record| record.wants == Wants::Removed)
+        let removed = |record: &MemberRecord| record.wants == Wants::Removed;
+        self.records.read().expect(UNBROKEN).get(&id).is_some_and(removed)
+            && self.group.read().expect(UNBROKEN).as_ref().is_some_and(|group| !group.contains(&id))
     }
 
     /// A member was seen at an address.
     pub(crate) fn saw(&self, id: MemberId, address: SocketAddr) {
-        let address = address.to_string();
+        self.heard(id, address.to_string());
+    }
+
+    /// A member may be at an address, `HOST:PORT`.
+    pub(crate) fn heard(&self, id: MemberId, address: String) {
+        if address.len() > HINT_BYTES_MAX {
+            return;
+        }
         let mut hints = self.hints.write().expect(UNBROKEN);
         let of_member = hints.entry(id).or_default();
         of_member.retain(|known| *known != address);
@@ -78,6 +120,24 @@ impl Roster {
             }
         }
         addresses
+    }
+
+    /// The list, as far as this member knows it.
+    pub(crate) fn records(&self) -> Vec<MemberRecord> {
+        self.records.read().expect(UNBROKEN).values().cloned().collect()
+    }
+
+    /// What users call a member.
+    pub(crate) fn name(&self, id: MemberId) -> String {
+        let records = self.records.read().expect(UNBROKEN);
+        records.get(&id).map_or_else(|| format!("member {}", id.0), |record| record.name.clone())
+    }
+
+    /// The name of a member's machine, and the port that the member was last known to listen at.
+    pub(crate) fn named(&self, id: MemberId) -> Option<(MemberId, String, u16)> {
+        let port = self.addresses(id).iter().find_map(|address| address.rsplit_once(':')?.1.parse().ok())?;
+        let records = self.records.read().expect(UNBROKEN);
+        records.get(&id).map(|record| (id, record.name.clone(), port))
     }
 
     /// Others that may vote, to whom a connection is there before it is needed; not more than `most`.
@@ -125,6 +185,7 @@ mod tests {
         assert_eq!(roster.verdict(MemberId(1), "key 1"), Verdict::Known);
         assert_eq!(roster.verdict(MemberId(1), "key 2"), Verdict::Unknown);
         roster.update(vec![record(2, Wants::Auto)]);
+        roster.regroup(vec![MemberId(1)]);
         assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed, "an older list changes nothing");
         assert_eq!(roster.electorate(MemberId(3), 9), [MemberId(1)]);
         assert_eq!(roster.of_node("laptop-1"), Some(MemberId(1)));
@@ -132,10 +193,24 @@ mod tests {
     }
 
     #[test]
+    fn who_is_removed_is_heard_until_consensus_goes_on_without_it() {
+        let roster = Roster::default();
+        roster.update(vec![record(1, Wants::Auto), record(2, Wants::Removed)]);
+        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Unknown, "the log has not said who is in the group");
+        roster.regroup(vec![MemberId(1), MemberId(2)]);
+        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Leaving);
+        assert_eq!(roster.verdict(MemberId(2), "key 1"), Verdict::Unknown);
+        assert!(!roster.belongs(MemberId(2)) && !roster.is_removed(MemberId(2)));
+        roster.regroup(vec![MemberId(1)]);
+        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
+        assert!(roster.is_removed(MemberId(2)));
+    }
+
+    #[test]
     fn the_address_that_was_seen_last_is_tried_first() {
         let roster = Roster::default();
         roster.update(vec![record(1, Wants::Auto)]);
-        for port in 1..=6 {
+        for port in 1..=10 {
             roster.saw(MemberId(1), SocketAddr::from(([198, 51, 100, 1], port)));
         }
         roster.saw(MemberId(1), SocketAddr::from(([198, 51, 100, 1], 5)));

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io;
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use coracle_disk::DataDirectory;
@@ -49,12 +50,14 @@ impl StateId {
 #[derive(Debug)]
 pub(crate) struct Incoming {
     directory: DataDirectory,
+    /// One piece is written at a time: on a disk that hangs no more than that is held in memory, and no more than one thread.
+    writing: Mutex<()>,
 }
 
 impl Incoming {
     /// Those that are kept in a member's directory.
     pub(crate) fn new(directory: DataDirectory) -> Self {
-        Self { directory }
+        Self { directory, writing: Mutex::default() }
     }
 
     /// How many bytes of a state are here.
@@ -64,6 +67,9 @@ impl Incoming {
 
     /// Keeps a piece that follows what is here; says how much there is then. Of other states nothing is kept any longer.
     pub(super) fn add(&self, from: MemberId, state: &StateId, offset: u64, piece: &[u8]) -> io::Result<u64> {
+        let Ok(_writing) = self.writing.try_lock() else {
+            return Err(io::Error::new(io::ErrorKind::WouldBlock, "the disk is still busy with another piece"));
+        };
         let have = self.have(from, state)?;
         if offset != have || piece.is_empty() || have + piece.len() as u64 > state.total {
             return Ok(have);

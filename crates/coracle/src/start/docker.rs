@@ -6,13 +6,19 @@ use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::NODES;
+#[cfg(target_os = "linux")]
+use coracle_network::host_network::{Helpers, Starting};
 use coracle_node::runtime::{Runtime, RuntimeKind};
 use coracle_node::{NodeConfig, RuntimeInfo};
 use coracle_runtime_docker::{DockerOptions, DockerRuntime};
+#[cfg(target_os = "linux")]
+use coracle_runtime_docker::{HelperOptions, start_helper};
 
 use super::machine::machine_resolver;
 use super::range;
 use super::wasm::Making;
+#[cfg(target_os = "linux")]
+use crate::identity::Identity;
 use crate::member::Site;
 use crate::node::{Known, Part, Runtimes};
 use crate::process::Process;
@@ -24,6 +30,26 @@ const PROCESSES_MAX: u32 = 4_096;
 /// The Engine's socket, where containers are wanted; no Engine knows virtual time.
 pub(super) fn socket(options: &ClusterBuilder) -> Option<&Path> {
     options.docker.as_deref().filter(|_| options.clock == ClusterClock::System)
+}
+
+/// Starts helpers on the Engine that change the host's network.
+#[cfg(target_os = "linux")]
+#[derive(Debug)]
+struct OnEngine(HelperOptions);
+
+#[cfg(target_os = "linux")]
+impl Helpers for OnEngine {
+    fn start(&self) -> Starting {
+        Box::pin(start_helper(self.0.clone()))
+    }
+}
+
+/// What starts helpers for the host's network, where the program can be one and there may be an Engine.
+#[cfg(target_os = "linux")]
+pub(super) fn helpers(options: &ClusterBuilder, identity: &Identity) -> Option<Box<dyn Helpers>> {
+    let arguments = options.host_network_helper.clone()?;
+    let socket = socket(options)?.to_owned();
+    Some(Box::new(OnEngine(HelperOptions { socket, cluster: identity.short_name(), arguments })))
 }
 
 /// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster has already.

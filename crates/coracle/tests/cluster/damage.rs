@@ -3,7 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use coracle::api::resources::CONFIG_MAPS;
+use coracle::api::{Attributes, Method, ObjectKey, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, Error, ErrorKind};
+use coracle_disk::{DataDirectory, Event, Wal};
+use coracle_raft::{LogEntry, PersistId, WalBatch};
+use coracle_store::{Entry, Transaction, Write};
 
 fn without_nodes() -> ClusterBuilder {
     Cluster::builder().nodes(0)
@@ -35,7 +40,7 @@ async fn a_missing_file_is_named_and_put_back_all_is_there() {
     let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
     cluster.wait_for("configmap/a", "missing=", std::time::Duration::ZERO).await.unwrap_err();
     let maps = "/api/v1/namespaces/default/configmaps/a";
-    let request = coracle::api::Request::new(coracle::api::Method::Get, maps, coracle::api::UserInfo::default());
+    let request = Request::new(Method::Get, maps, UserInfo::default());
     assert_eq!(cluster.request(request).await.status, 200);
     cluster.shutdown().await;
 }
@@ -85,4 +90,45 @@ async fn a_directory_that_cannot_be_written_is_said_to_be_so() {
     let error = refused(1, Path::new("/proc/coracle-test")).await;
     assert_eq!(error.to_string(), "cannot create /proc/coracle-test");
     assert_eq!(error.kind(), ErrorKind::DataDirectory);
+}
+
+/// Puts a ConfigMap into the log of a stopped cluster as no client can write it: its managed fields nest deeper than parsers read.
+fn write_unreadable(folder: &Path) {
+    let directory = DataDirectory::open(folder, None).unwrap();
+    let opened = coracle_disk::open(&directory, None).unwrap();
+    let entries = opened.found.unwrap().raft.entries;
+    let (last, written) = (entries.last().unwrap(), entries.iter().rfind(|entry| !entry.data.is_empty()).unwrap());
+    let fields = format!("{}1{}", r#"{"f:x":"#.repeat(2_000), "}".repeat(2_000));
+    let body = format!(
+        r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{fields}}}],"name":"deep","namespace":"default","uid":"u"}},"data":{{"a":"b"}}}}"#
+    );
+    let key = ObjectKey::new(CONFIG_MAPS, "default", "deep");
+    let writes = vec![Write::Put { key, body: body.into(), attributes: Attributes::new() }];
+    let transactions = vec![Transaction { writes, ..Transaction::default() }];
+    let data = Entry { time: Entry::decode(&written.data).unwrap().time, transactions }.encode();
+    let entry = LogEntry { index: last.index + 1, term: last.term, data, ..LogEntry::default() };
+    let (told, events) = std::sync::mpsc::channel();
+    let wal = Wal::start(directory, opened.log, move |event| drop(told.send(event))).unwrap();
+    wal.write(PersistId(1), WalBatch { entries: vec![entry], ..WalBatch::default() });
+    wal.close();
+    assert_eq!(events.recv(), Ok(Event::Persisted(PersistId(1))));
+}
+
+#[tokio::test]
+async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
+    let folder = used(1).await;
+    write_unreadable(folder.path());
+    let deep = |method| Request::new(method, "/api/v1/namespaces/default/configmaps/deep", UserInfo::default());
+    // First it is in the log, then in the state that a recovery makes of the log.
+    for _ in 0..2 {
+        let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
+        let found = cluster.request(deep(Method::Get)).await;
+        assert_eq!((found.status, &found.value()["data"]["a"]), (200, &"b".into()));
+        cluster.shutdown().await;
+        coracle::recover(folder.path(), None).unwrap();
+    }
+    let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
+    assert_eq!(cluster.request(deep(Method::Delete)).await.status, 200);
+    assert_eq!(cluster.request(deep(Method::Get)).await.status, 404);
+    cluster.shutdown().await;
 }

@@ -13,7 +13,7 @@ use crate::files::File;
 pub(super) const SECTOR: usize = 512;
 /// How much of a record a sector has beside its mark.
 const BODY: usize = SECTOR - 1;
-/// The last byte of a sector that was written to its end.
+/// The last byte of a sector that was written to its end. One that was not has the zero there that was durable before.
 const MARK: u8 = 0xff;
 /// A record's length and its complement.
 const HEAD: usize = 8;
@@ -72,7 +72,7 @@ impl Scan {
             return Ok(Some((offset, sealed)));
         }
         while let Some(sector) = self.sector()? {
-            if sector[BODY] == MARK && length(&sector).is_some() && is_sealed(&sector[HEAD..]) {
+            if has_mark(&sector) && length(&sector).is_some() && is_sealed(&sector[HEAD..]) {
                 let later = self.read - SECTOR as u64;
                 let message = format!("the record at byte {offset} is incomplete, and another follows at byte {later}");
                 return Err(ReadError::Damaged(message));
@@ -84,7 +84,7 @@ impl Scan {
     /// The record that begins here, if it was written to its end.
     fn record(&mut self) -> Result<Option<Vec<u8>>, ReadError> {
         let offset = self.read;
-        let Some(first) = self.sector()?.filter(|sector| sector[BODY] == MARK) else { return Ok(None) };
+        let Some(first) = self.sector()?.filter(has_mark) else { return Ok(None) };
         let length = length(&first);
         let length = length.ok_or_else(|| ReadError::Damaged(format!("the record at byte {offset} has no length")))?;
         let whole = framed(length);
@@ -94,7 +94,7 @@ impl Scan {
         let mut sealed = Vec::with_capacity(whole);
         sealed.extend_from_slice(&first[HEAD..BODY]);
         for _ in 1..whole / SECTOR {
-            let Some(next) = self.sector()?.filter(|sector| sector[BODY] == MARK) else { return Ok(None) };
+            let Some(next) = self.sector()?.filter(has_mark) else { return Ok(None) };
             sealed.extend_from_slice(&next[..BODY]);
         }
         sealed.truncate(length);
@@ -111,6 +111,12 @@ impl Scan {
         self.read += SECTOR as u64;
         Ok(Some(sector))
     }
+}
+
+/// Whether a sector was written to its end. The majority of the mark's bits decides, because no seal covers them. With an exact comparison one
+/// flipped bit would drop the last record, as if its write had been cut short.
+fn has_mark(sector: &[u8; SECTOR]) -> bool {
+    sector[BODY].count_ones() > MARK.count_ones() / 2
 }
 
 /// The length that a record begins with, if it does.

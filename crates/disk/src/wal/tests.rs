@@ -1,10 +1,12 @@
 //! What was written is read again, and what is damaged, mixed up or of another version is refused.
 
 use std::fs;
+use std::path::Path;
 
 use coracle_raft::{EntryKind, LogEntry, Membership};
 
 use super::*;
+use crate::faults::{Forgetful, HOME, KEYS};
 
 mod torn;
 
@@ -230,38 +232,52 @@ fn what_is_on_disk_tells_nothing_and_a_changed_entry_is_noticed() {
     assert!(cause.contains("record 2 cannot be opened: it is damaged"), "{cause}");
 }
 
-#[test]
-fn a_bit_flipped_anywhere_in_the_file_is_an_error_or_nothing() {
-    let (_folder, directory) = directory();
-    prepare(&directory, MemberId(1), Life::New).unwrap();
-    let mut opened = open(&directory, Some(MemberId(1))).unwrap();
-    let entries: Vec<LogEntry> = (1..40).map(|index| entry(index, "something to keep")).collect();
-    for chunk in entries.chunks(7) {
-        opened.log.commit(directory.sealer(), &[batch(chunk.to_vec())]).unwrap();
+/// Which bytes of a log say something: of its beginning the layout and the number, of each record its length and what is sealed. Marks and the
+/// zeros that fill sectors up are not among them.
+fn meaningful(log: &[u8]) -> Vec<bool> {
+    const BODY: usize = frame::SECTOR - 1;
+    let mut says = vec![false; log.len()];
+    says[..16].fill(true);
+    let mut record = frame::SECTOR;
+    while log[record + 4..record + 8] != [0; 4] {
+        let length = 8 + u32::from_le_bytes(log[record..record + 4].try_into().unwrap()) as usize;
+        for byte in 0..length {
+            says[record + byte / BODY * frame::SECTOR + byte % BODY] = true;
+        }
+        record += length.div_ceil(BODY) * frame::SECTOR;
     }
-    drop(opened);
-    let expected = open(&directory, None).unwrap().found.unwrap().raft;
+    says
+}
+
+#[test]
+fn every_flipped_bit_that_says_something_is_noticed_and_no_other_changes_anything() {
+    let disk = Forgetful::new(1);
+    let directory = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
+    prepare(&directory, MemberId(1), Life::New).unwrap();
+    let mut file = open(&directory, None).unwrap().log;
+    // One record in one sector, and one in several.
+    for entries in [vec![entry(1, "a")], (2..40).map(|index| entry(index, "something to keep")).collect()] {
+        file.commit(directory.sealer(), &[batch(entries)]).unwrap();
+    }
+    drop(file);
     let path = directory.log_path();
-    let good = fs::read(&path).unwrap();
-    let used = good.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
-    let mut rng = coracle_base::Rng::seeded(1);
-    let mut noticed = 0;
-    for _ in 0..400 {
-        let mut bad = good.clone();
-        // Behind the records there is mostly nothing.
-        let within = if rng.below(4) == 0 { good.len() as u64 } else { used };
-        let position = rng.below(within) as usize;
-        bad[position] ^= 1 << rng.below(8);
-        fs::write(&path, &bad).unwrap();
-        match open(&directory, Some(MemberId(1))) {
-            Ok(opened) => assert_eq!(opened.found.unwrap().raft, expected, "byte {position}"),
-            Err(error) => {
-                assert!(error.to_string().contains("raft.log"), "byte {position}: {error}");
-                noticed += 1;
+    let read = || contents(&mut lock(&directory).unwrap(), &directory);
+    let expected = read().unwrap().unwrap().log;
+    assert_eq!(expected.entries.len(), 39);
+    let mut log = disk.bytes(&path);
+    // Of the zeros behind the records one sector is enough.
+    log.truncate(log.iter().rposition(|byte| *byte != 0).unwrap() + 1 + frame::SECTOR);
+    for (byte, says) in meaningful(&log).into_iter().enumerate() {
+        for bit in 0..8 {
+            log[byte] ^= 1 << bit;
+            disk.put(&path, &log);
+            match read() {
+                Ok(found) => assert!(!says && found.unwrap().log == expected, "bit {bit} of byte {byte}"),
+                Err(error) => assert!(says && error.to_string().contains("raft.log"), "bit {bit} of {byte}: {error}"),
             }
+            log[byte] ^= 1 << bit;
         }
     }
-    assert!(noticed > 50, "{noticed} of the flips hit something");
 }
 
 #[test]

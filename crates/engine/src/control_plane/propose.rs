@@ -1,6 +1,6 @@
 //! The way of transactions into the log: packed into entries here, or forwarded to whoever leads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coracle_base::{Instant, Now};
@@ -15,8 +15,10 @@ use crate::{Output, PeerMessage, ProposalId, Settled};
 /// what comes meanwhile waits and goes out together.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
-/// The most proposals that wait; more are told that there is no leader and may try again.
+/// The most proposals that wait, and the most bytes of these and of those on their way to a leader: a second's work of a good disk. More are
+/// told so, and may be made again later.
 const PENDING_MAX: usize = 16_384;
+const PENDING_BYTES_MAX: usize = 64 << 20;
 /// How long a transaction waits for somebody to lead: an election takes no longer.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
@@ -40,10 +42,42 @@ impl Origin {
 
 /// A transaction that is in no entry yet.
 #[derive(Debug)]
-pub(super) struct Pending {
+struct Pending {
     origin: Origin,
     transaction: Transaction,
     since: Instant,
+}
+
+/// The transactions that are in no entry yet, the oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    waiting: VecDeque<Pending>,
+    /// How many bytes they have.
+    bytes: usize,
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Whether one more would be too much, where so many bytes of others are on their way.
+    fn is_full(&self, on_their_way: usize) -> bool {
+        self.waiting.len() >= PENDING_MAX || self.bytes.saturating_add(on_their_way) >= PENDING_BYTES_MAX
+    }
+
+    fn push(&mut self, pending: Pending) {
+        self.bytes += pending.transaction.size();
+        self.waiting.push_back(pending);
+    }
+
+    /// Takes the oldest out, as long as they are like this.
+    fn take_while(&mut self, mut wanted: impl FnMut(&Pending) -> bool) -> Vec<Pending> {
+        let number = self.waiting.iter().take_while(|pending| wanted(pending)).count();
+        let taken: Vec<Pending> = self.waiting.drain(..number).collect();
+        self.bytes -= taken.iter().map(|pending| pending.transaction.size()).sum::<usize>();
+        taken
+    }
 }
 
 /// An entry of this member that is not applied yet.
@@ -59,11 +93,18 @@ impl ControlPlane {
     pub(super) fn submit(&mut self, now: Now, id: ProposalId, transaction: Transaction, out: &mut Vec<Output>) {
         // What a controller wants counts in its own lead only.
         let stale = transaction.term.is_some() && transaction.term != self.leading;
-        if stale || self.pending.len() >= PENDING_MAX || !self.forwards.has_room() {
+        if stale {
             out.push(Output::Settled(id, Settled::NotLeader));
+        } else if self.is_busy(now) || !self.forwards.has_room() {
+            out.push(Output::Settled(id, Settled::Busy));
         } else {
-            self.pending.push_back(Pending { origin: Origin::Own(id), transaction, since: now.mono });
+            self.pending.push(Pending { origin: Origin::Own(id), transaction, since: now.mono });
         }
+    }
+
+    /// Whether this member takes no transaction at the moment, neither for itself nor for others.
+    fn is_busy(&self, now: Now) -> bool {
+        self.pending.is_full(self.forwards.bytes()) || self.raft.disk_hangs(now)
     }
 
     /// Transactions of another member, for the leader of a term.
@@ -81,11 +122,11 @@ impl ControlPlane {
             if !self.accepted.is_new(term, from, boot, number) {
                 continue;
             }
-            if self.leading != Some(term) || self.pending.len() >= PENDING_MAX || transaction.term.is_some() {
+            if self.leading != Some(term) || self.is_busy(now) || transaction.term.is_some() {
                 numbers.push(number);
             } else {
                 let origin = Origin::Peer(from, boot, number);
-                self.pending.push_back(Pending { origin, transaction, since: now.mono });
+                self.pending.push(Pending { origin, transaction, since: now.mono });
             }
         }
         decline(from, boot, numbers, out);
@@ -93,6 +134,12 @@ impl ControlPlane {
 
     /// Brings what waits on its way.
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
+        if !self.pending.is_empty() && self.raft.disk_hangs(now) {
+            // Nothing could be answered: who waits here can try another member, and nobody's memory is held meanwhile.
+            for pending in std::mem::take(&mut self.pending).waiting {
+                give_up(pending.origin, Settled::Busy, out);
+            }
+        }
         if self.leading.is_some() {
             self.pack(now, out);
         } else if !self.pending.is_empty() {
@@ -123,24 +170,19 @@ impl ControlPlane {
     /// What waits longest, up to a number and a size; at least one.
     fn take_pending(&mut self, most: usize) -> Vec<Pending> {
         let (mut number, mut bytes) = (0, 0);
-        for pending in self.pending.iter().take(most) {
-            bytes += pending.transaction.size();
-            if number > 0 && bytes > BATCH_BYTES_MAX {
-                break;
-            }
+        self.pending.take_while(|pending| {
             number += 1;
-        }
-        self.pending.drain(..number).collect()
+            bytes += pending.transaction.size();
+            number == 1 || (number <= most && bytes <= BATCH_BYTES_MAX)
+        })
     }
 
     /// Sends what waits to the leader, once there is one.
     fn forward(&mut self, now: Now, out: &mut Vec<Output>) {
         let term = self.raft.term();
         let Some(to) = self.raft.leader().filter(|leader| *leader != self.options.raft.id) else {
-            while let Some(late) =
-                self.pending.pop_front_if(|pending| now.mono.saturating_since(pending.since) > LEADER_WAIT)
-            {
-                give_up(late.origin, out);
+            for late in self.pending.take_while(|pending| now.mono.saturating_since(pending.since) > LEADER_WAIT) {
+                give_up(late.origin, Settled::NotLeader, out);
             }
             return;
         };
@@ -155,12 +197,12 @@ impl ControlPlane {
 
     /// The lead is lost: what other members forwarded is theirs again, and what waits here waits for the next leader.
     pub(super) fn give_back(&mut self, out: &mut Vec<Output>) {
-        let (stay, go): (Vec<Pending>, Vec<Pending>) = std::mem::take(&mut self.pending)
-            .into_iter()
-            .partition(|pending| pending.origin.own().is_some() && pending.transaction.term.is_none());
-        self.pending = stay.into();
-        for pending in go {
-            give_up(pending.origin, out);
+        for pending in std::mem::take(&mut self.pending).waiting {
+            if pending.origin.own().is_some() && pending.transaction.term.is_none() {
+                self.pending.push(pending);
+            } else {
+                give_up(pending.origin, Settled::NotLeader, out);
+            }
         }
     }
 
@@ -189,16 +231,16 @@ impl ControlPlane {
             match origin {
                 Origin::Own(id) => out.push(Output::Settled(id, settled.clone())),
                 Origin::Peer(..) if batch.appended => {}
-                Origin::Peer(..) => give_up(origin, out),
+                Origin::Peer(..) => give_up(origin, Settled::NotLeader, out),
             }
         }
     }
 }
 
-/// A transaction is in no log.
-fn give_up(origin: Origin, out: &mut Vec<Output>) {
+/// A transaction is in no log; `why` is for this member's own driver.
+fn give_up(origin: Origin, why: Settled, out: &mut Vec<Output>) {
     match origin {
-        Origin::Own(id) => out.push(Output::Settled(id, Settled::NotLeader)),
+        Origin::Own(id) => out.push(Output::Settled(id, why)),
         Origin::Peer(member, boot, number) => decline(member, boot, vec![number], out),
     }
 }
@@ -208,3 +250,6 @@ fn decline(to: MemberId, boot: u64, numbers: Vec<u64>, out: &mut Vec<Output>) {
         out.push(Output::Send { to, message: PeerMessage::Declined { boot, numbers }, after: None });
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -14,6 +14,12 @@ pub(super) enum Failure {
 }
 
 impl Failure {
+    /// The sentence.
+    pub(super) fn why(self) -> String {
+        let (Self::Denied(why) | Self::Missing(why) | Self::Broken(why)) = self;
+        why
+    }
+
     pub(super) fn of(error: &OciDistributionError) -> Self {
         use OciDistributionError as E;
         match error {

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_node::runtime::{ImageError, ImageInfo, Login};
+use oci_client::Reference;
 use oci_client::manifest::{OciDescriptor, OciImageManifest, OciManifest};
-use oci_client::secrets::RegistryAuth;
-use oci_client::{Client, Reference};
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
 use super::artifact::{self, ImageConfig, Plan, Refusal};
 use super::error::Failure;
+use super::visitor::Visitor;
 use super::{PROGRESS_DEADLINE, Registries, Source, layer};
 use crate::store::{IMAGE_SIZE_MAX, Image, ImageStore};
 
@@ -64,10 +64,9 @@ pub enum Contents {
     File(NamedTempFile),
 }
 
-/// A place and a user that the registry let in, with what the name leads to there.
-struct Found {
-    client: Client,
-    reference: Reference,
+/// A user that a registry let in, with what the name leads to there.
+struct Found<'a> {
+    visitor: Visitor<'a>,
     manifest: Bytes,
     digest: String,
 }
@@ -133,7 +132,7 @@ impl Fetcher {
     }
 
     /// Asks each place as each user until one has the image.
-    async fn find(&self, image: &Reference, logins: &[Login]) -> Result<Found, Failure> {
+    async fn find(&self, image: &Reference, logins: &[Login]) -> Result<Found<'_>, Failure> {
         let mut failures: Vec<(String, Failure)> = Vec::new();
         for source in self.registries.sources(image) {
             match self.ask(&source, logins).await {
@@ -146,8 +145,7 @@ impl Fetcher {
             failures.pop().unwrap_or_else(|| (String::new(), Failure::Broken("there is nobody to ask".into())));
         let mut mirrors = String::new();
         for (host, failure) in failures {
-            let (Failure::Denied(why) | Failure::Missing(why) | Failure::Broken(why)) = failure;
-            let _ = write!(mirrors, " (mirror {host}: {why})");
+            let _ = write!(mirrors, " (mirror {host}: {})", failure.why());
         }
         Err(match last {
             Failure::Denied(why) => Failure::Denied(why + &mirrors),
@@ -156,18 +154,16 @@ impl Fetcher {
         })
     }
 
-    async fn ask(&self, source: &Source, logins: &[Login]) -> Result<Found, Failure> {
+    async fn ask(&self, source: &Source, logins: &[Login]) -> Result<Found<'_>, Failure> {
         let mut refused = None;
         for user in self.registries.users(&source.endpoint, logins) {
-            let client = self.registries.client(&source.endpoint).map_err(Failure::Broken)?;
             let asked = async {
-                let user = self.registries.admit(&source.endpoint, &source.reference, "pull", user).await?;
-                manifest(&client, &source.reference, &user).await
+                let visitor = self.registries.visitor(&source.endpoint, &source.reference, user).await?;
+                let (manifest, digest) = manifest(&visitor, &source.reference).await?;
+                Ok(Found { visitor, manifest, digest })
             };
             match asked.await {
-                Ok((manifest, digest)) => {
-                    return Ok(Found { client, reference: source.reference.clone(), manifest, digest });
-                }
+                Ok(found) => return Ok(found),
                 // The first user is whom the pod names; what nobody is told says less.
                 Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => _ = refused.get_or_insert(failure),
                 Err(failure) => return Err(failure),
@@ -176,7 +172,7 @@ impl Fetcher {
         Err(refused.unwrap_or_else(|| Failure::Broken("there is nobody to ask as".into())))
     }
 
-    async fn contents(&self, store: &ImageStore, found: &Found) -> Result<Fetched, Stopped> {
+    async fn contents(&self, store: &ImageStore, found: &Found<'_>) -> Result<Fetched, Stopped> {
         let known =
             |config, digest| Fetched { manifest: found.digest.clone(), config, contents: Contents::Known(digest) };
         // Under another name, or the same: nothing is to be fetched.
@@ -193,7 +189,7 @@ impl Fetcher {
                 if store.has(&layer.digest) {
                     return Ok(known(ImageConfig::default(), layer.digest));
                 }
-                let file = layer::download(&found.client, &found.reference, &layer, &self.dir).await?;
+                let file = layer::download(&found.visitor, &layer, &self.dir).await?;
                 let file = layer::wasm(file).await?;
                 let config = ImageConfig::default();
                 Ok(Fetched { manifest: found.digest.clone(), config, contents: Contents::File(file) })
@@ -202,7 +198,7 @@ impl Fetcher {
                 let bytes = config(found, &descriptor).await?;
                 let (image, program) = artifact::entry(&bytes, marked)?;
                 for layer in layers.iter().rev() {
-                    let file = layer::download(&found.client, &found.reference, layer, &self.dir).await?;
+                    let file = layer::download(&found.visitor, layer, &self.dir).await?;
                     if let Some(file) = layer::file_of(file, &program, &self.dir).await? {
                         let file = layer::wasm(file).await?;
                         let manifest = found.digest.clone();
@@ -243,16 +239,16 @@ impl From<Refusal> for Stopped {
     }
 }
 
-async fn manifest(client: &Client, reference: &Reference, user: &RegistryAuth) -> Result<(Bytes, String), Failure> {
-    let answer = tokio::time::timeout(PROGRESS_DEADLINE, client.pull_manifest_raw(reference, user, MANIFESTS));
-    match answer.await {
-        Ok(answer) => answer.map_err(|error| Failure::of(&error)),
+async fn manifest(visitor: &Visitor<'_>, reference: &Reference) -> Result<(Bytes, String), Failure> {
+    let asked = visitor.ask(move || visitor.client.pull_manifest_raw(reference, &visitor.known_as, MANIFESTS));
+    match tokio::time::timeout(PROGRESS_DEADLINE, asked).await {
+        Ok(answer) => answer,
         Err(_) => Err(Failure::Broken(format!("{} does not answer", reference.registry()))),
     }
 }
 
 /// The manifest of the one image that is meant.
-async fn image_manifest(found: &Found) -> Result<OciImageManifest, Stopped> {
+async fn image_manifest(found: &Found<'_>) -> Result<OciImageManifest, Stopped> {
     let parse = |bytes: &[u8]| -> Result<OciManifest, Stopped> {
         serde_json::from_slice(bytes).map_err(|error| Stopped::Failed(format!("its manifest cannot be read: {error}")))
     };
@@ -260,23 +256,20 @@ async fn image_manifest(found: &Found) -> Result<OciImageManifest, Stopped> {
         OciManifest::Image(manifest) => return Ok(manifest),
         OciManifest::ImageIndex(index) => index,
     };
-    let reference = found.reference.clone_with_digest(artifact::choose(&index)?);
-    // The client remembers whom it was let in as.
-    let (bytes, _) = manifest(&found.client, &reference, &RegistryAuth::Anonymous).await.map_err(|failure| {
-        let (Failure::Denied(why) | Failure::Missing(why) | Failure::Broken(why)) = failure;
-        Stopped::Failed(why)
-    })?;
+    let reference = found.visitor.image.clone_with_digest(artifact::choose(&index)?);
+    let answer = manifest(&found.visitor, &reference).await;
+    let (bytes, _) = answer.map_err(|failure| Stopped::Failed(failure.why()))?;
     match parse(&bytes)? {
         OciManifest::Image(manifest) => Ok(manifest),
         OciManifest::ImageIndex(_) => Err(Stopped::Failed("its index leads to another index".into())),
     }
 }
 
-async fn config(found: &Found, descriptor: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
+async fn config(found: &Found<'_>, descriptor: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
     if !(0..=CONFIG_SIZE_MAX).contains(&descriptor.size) {
         return Err(Stopped::Failed(format!("its config of {} bytes is too large", descriptor.size)));
     }
-    layer::small(&found.client, &found.reference, descriptor).await
+    layer::small(&found.visitor, descriptor).await
 }
 
 fn millis(duration: Duration) -> u64 {

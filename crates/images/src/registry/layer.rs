@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
 use futures_util::StreamExt as _;
-use oci_client::client::BlobResponse;
+use oci_client::client::{BlobResponse, SizedStream};
 use oci_client::manifest::OciDescriptor;
-use oci_client::{Client, Reference, client::SizedStream};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::artifact::Refusal;
 use super::error::chain;
 use super::fetch::{Stopped, check_size};
+use super::visitor::Visitor;
 use super::zstd::Frames;
 use crate::digest::digest_of;
 use crate::store::IMAGE_SIZE_MAX;
@@ -29,8 +29,9 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// A small blob, whole and verified.
-pub(super) async fn small(client: &Client, image: &Reference, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
-    let mut stream = client.pull_blob_stream(image, blob).await.map_err(|error| Stopped::Failed(chain(&error)))?.stream;
+pub(super) async fn small(visitor: &Visitor<'_>, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
+    let asked = visitor.ask(move || visitor.client.pull_blob_stream(&visitor.image, blob)).await;
+    let mut stream = asked.map_err(|failure| Stopped::Failed(failure.why()))?.stream;
     let size = usize::try_from(blob.size).unwrap_or_default();
     let mut bytes = Vec::with_capacity(size);
     while let Some(piece) = stream.next().await {
@@ -48,8 +49,7 @@ fn larger(blob: &OciDescriptor) -> Stopped {
 
 /// A layer in a file, whole and verified.
 pub(super) async fn download(
-    client: &Client,
-    image: &Reference,
+    visitor: &Visitor<'_>,
     layer: &OciDescriptor,
     dir: &Path,
 ) -> Result<NamedTempFile, Stopped> {
@@ -61,12 +61,12 @@ pub(super) async fn download(
     let (mut written, mut tries) = (0, 0);
     while written < size {
         let before = written;
-        if let Err(why) = go_on(client, image, layer, &mut out, &mut written).await? {
+        if let Err(why) = go_on(visitor, layer, &mut out, &mut written).await? {
             tries = if written > before { 0 } else { tries + 1 };
             if tries > RESUMES_MAX {
                 return Err(Stopped::Failed(format!("its layer broke off after {written} of {size} bytes: {why}")));
             }
-            tracing::debug!(image = %image, written, size, why, "going on with a pull");
+            tracing::debug!(image = %visitor.image, written, size, why, "going on with a pull");
             tokio::time::sleep(RESUME_AFTER).await;
         }
     }
@@ -76,20 +76,20 @@ pub(super) async fn download(
 
 /// Takes as much as comes. The inner error is of a connection: it may be tried again.
 async fn go_on(
-    client: &Client,
-    image: &Reference,
+    visitor: &Visitor<'_>,
     layer: &OciDescriptor,
     out: &mut tokio::fs::File,
     written: &mut u64,
 ) -> Result<Result<(), String>, Stopped> {
     let disk = |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes: {error}"));
-    let stream: SizedStream = if *written == 0 {
-        match client.pull_blob_stream(image, layer).await {
+    let (client, image, from) = (&visitor.client, &visitor.image, *written);
+    let stream: SizedStream = if from == 0 {
+        match visitor.ask(move || client.pull_blob_stream(image, layer)).await {
             Ok(stream) => stream,
-            Err(error) => return Ok(Err(chain(&error))),
+            Err(failure) => return Ok(Err(failure.why())),
         }
     } else {
-        match client.pull_blob_stream_partial(image, layer, *written, None).await {
+        match visitor.ask(move || client.pull_blob_stream_partial(image, layer, from, None)).await {
             Ok(BlobResponse::Partial(stream)) => stream,
             Ok(BlobResponse::Full(stream)) => {
                 // It begins anew, and so do we.
@@ -98,7 +98,7 @@ async fn go_on(
                 *written = 0;
                 stream
             }
-            Err(error) => return Ok(Err(chain(&error))),
+            Err(failure) => return Ok(Err(failure.why())),
         }
     };
     let size = check_size(layer)?;

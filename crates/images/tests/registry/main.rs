@@ -9,10 +9,12 @@ use coracle_node::canonical_image_name;
 use coracle_node::runtime::{ImageError, ImageInfo, Login, RuntimeKind};
 use ruzstd::encoding::CompressionLevel;
 use serde_json::json;
-use server::{IMAGE_CONFIG, Registry, WASM_CONFIG, digest};
+use server::{IMAGE_CONFIG, Key, LOGIN, Registry, WASM_CONFIG, digest};
 use tempfile::TempDir;
 
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
+/// What a token has to be good for, as a query and a form have it.
+const PULLS_WEB: &str = "scope=repository%3Aweb%3Apull";
 
 /// A node's store in memory, and its fetcher.
 struct Node {
@@ -116,12 +118,42 @@ async fn an_image_for_wasi_is_the_file_that_it_names_however_its_layer_is_packed
 
 #[tokio::test]
 async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
-    let (node, registry) = (Node::new(), Registry::start());
-    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
-    registry.close("refresh-me", "let-me-in");
-    let image = format!("{}/web:v1", registry.host);
-    let login = |token: &str| [Login::of_token(token.to_owned())];
-    let refused = node.pull_as(&image, &login("something-else")).await.unwrap_err();
-    assert!(matches!(&refused, ImageError::Pull(why) if why.contains("access denied")), "{refused:?}");
-    node.pull_as(&image, &login("refresh-me")).await.unwrap();
+    const EXCHANGE: Key =
+        Key::Token(&["POST /token ", "refresh_token=refresh-me", "grant_type=refresh_token", PULLS_WEB]);
+    for part in ["/v2/", "/manifests/"] {
+        let (node, registry) = (Node::new(), Registry::start());
+        registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+        registry.close(part, EXCHANGE);
+        let image = format!("{}/web:v1", registry.host);
+        let login = |token: &str| [Login::of_token(token.to_owned())];
+        let refused = node.pull_as(&image, &login("something-else")).await.unwrap_err();
+        assert!(matches!(&refused, ImageError::Pull(why) if why.contains("access denied")), "{refused:?}");
+        node.pull_as(&image, &login("refresh-me")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_token_is_fetched_for_whatever_asks_for_it_first() {
+    for part in ["/v2/", "/manifests/", "/blobs/"] {
+        let (node, registry, module) = (Node::new(), Registry::start(), large());
+        registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
+        registry.close(part, Key::Token(&["GET /token?", PULLS_WEB]));
+        let pulled = node.pull(&format!("{}/web:v1", registry.host)).await;
+        assert!(pulled.is_ok(), "{part}: {pulled:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
+    let login = [Login { username: "user".into(), password: "pass".into() }];
+    for key in [Key::Token(&["GET /token?", PULLS_WEB, LOGIN]), Key::Password] {
+        let (node, registry) = (Node::new(), Registry::start());
+        registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+        registry.close("/manifests/", key);
+        let image = format!("{}/web:v1", registry.host);
+        let refused = node.pull(&image).await.unwrap_err();
+        assert!(matches!(&refused, ImageError::Pull(why) if why.contains("access denied")), "{refused:?}");
+        let pulled = node.pull_as(&image, &login).await;
+        assert!(pulled.is_ok(), "{key:?}: {pulled:?}");
+    }
 }

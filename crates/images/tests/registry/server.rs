@@ -25,11 +25,25 @@ pub(crate) struct Registry {
     /// The number of answers with a blob that still break off in the middle.
     breaks: Arc<AtomicUsize>,
     requests: Arc<Mutex<Vec<String>>>,
-    /// The identity token that it takes, and the access token that it gives for it and wants in every other request.
     door: Door,
 }
 
-type Door = Arc<Mutex<Option<(String, String)>>>;
+/// The part of the paths that are closed, and what opens them.
+type Door = Arc<Mutex<Option<(&'static str, Key)>>>;
+
+/// What a registry wants to see.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Key {
+    /// A token, which it gives to requests for one that have all these words.
+    Token(&'static [&'static str]),
+    /// The password of [`LOGIN`] itself.
+    Password,
+}
+
+/// The head of a request with the name `user` and the password `pass`.
+pub(crate) const LOGIN: &str = "authorization: Basic dXNlcjpwYXNz";
+/// The one token.
+const TOKEN: &str = "authorization: Bearer let-me-in";
 
 /// The digest of bytes as registries write it.
 pub(crate) fn digest(bytes: &[u8]) -> String {
@@ -52,8 +66,8 @@ impl Registry {
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let request = read(&mut stream);
-                let door = door.lock().unwrap().clone();
-                if door.is_none_or(|(identity, token)| is_let_in(&mut stream, &host, &request, &identity, &token)) {
+                let door = *door.lock().unwrap();
+                if door.is_none_or(|(part, key)| is_let_in(&mut stream, &host, &request, part, key)) {
                     answer(stream, &request, &contents, &breaks, &requests);
                 }
             }
@@ -61,9 +75,9 @@ impl Registry {
         registry
     }
 
-    /// Wants from now on the access token that it gives for this identity token.
-    pub(crate) fn close(&self, identity: &str, token: &str) {
-        *self.door.lock().unwrap() = Some((identity.to_owned(), token.to_owned()));
+    /// Wants to see this from now on, before it answers requests with this part in their path.
+    pub(crate) fn close(&self, part: &'static str, key: Key) {
+        *self.door.lock().unwrap() = Some((part, key));
     }
 
     /// Has the next answers with a large blob break off in the middle.
@@ -114,23 +128,26 @@ fn read(stream: &mut TcpStream) -> String {
     head + &String::from_utf8(body).unwrap()
 }
 
-/// Whether a request has the token. One for a token is answered, any other is told where there are some.
-fn is_let_in(stream: &mut TcpStream, host: &str, request: &str, identity: &str, token: &str) -> bool {
-    if request.to_ascii_lowercase().contains(&format!("authorization: bearer {token}")) {
-        return true;
-    }
-    let is_known = request.contains(&format!("refresh_token={identity}"))
-        && request.contains("grant_type=refresh_token")
-        && request.contains("scope=repository%3Aweb%3Apull");
-    let (status, body) = match (request.starts_with("POST /token "), is_known) {
-        (true, true) => ("200 OK", json!({ "access_token": token }).to_string()),
-        (true, false) => ("401 Unauthorized", String::new()),
+/// Whether a request may go on. One for a token is answered, one without what is wanted is told so.
+fn is_let_in(stream: &mut TcpStream, host: &str, request: &str, part: &str, key: Key) -> bool {
+    let has = |words: &str| request.to_ascii_lowercase().contains(&words.to_ascii_lowercase());
+    let path = request.split(' ').nth(1).unwrap_or_default();
+    let (opens, wanted) = match key {
+        Key::Token(_) => (TOKEN, format!("Bearer realm=\"http://{host}/token\",service=\"tests\"")),
+        Key::Password => (LOGIN, "Basic realm=\"tests\"".to_owned()),
+    };
+    let (status, body) = match key {
+        Key::Token(words) if path.starts_with("/token") && words.iter().all(|words| has(words)) => {
+            ("200 OK", json!({"token": "let-me-in", "access_token": "let-me-in"}).to_string())
+        }
+        _ if !path.starts_with("/token") && (has(opens) || !path.contains(part)) => return true,
         _ => ("401 Unauthorized", r#"{"errors":[{"code":"UNAUTHORIZED","message":"who are you"}]}"#.to_owned()),
     };
-    let door = format!("www-authenticate: Bearer realm=\"http://{host}/token\",service=\"tests\"");
     let length = body.len();
-    let _ =
-        write!(stream, "HTTP/1.1 {status}\r\n{door}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
+    let _ = write!(
+        stream,
+        "HTTP/1.1 {status}\r\nwww-authenticate: {wanted}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+    );
     false
 }
 

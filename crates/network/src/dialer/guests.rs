@@ -67,7 +67,7 @@ pub async fn datagrams_from_pod(
             None => Meant::Address(to, end.clone()),
         },
     };
-    let source = own_address(&view, from).map(|address| SocketAddr::new(address, port));
+    let source = own_address(plane, &view, from).map(|address| SocketAddr::new(address, port));
     drop(view);
     Ok(dial_datagrams(plane, &meant, source).await?.0)
 }

@@ -57,6 +57,10 @@ impl Pods for World {
         None
     }
 
+    fn address_of(&self, pod: &Uid) -> Option<IpAddr> {
+        (*pod == Uid::from("new")).then(|| "10.42.0.7".parse().unwrap())
+    }
+
     fn is_elsewhere(&self, node: &str) -> bool {
         node == "there"
     }
@@ -111,6 +115,14 @@ async fn reached(plane: &Arc<DataPlane>) -> String {
         }
         Err(error) => error.0,
     }
+}
+
+#[tokio::test]
+async fn a_pod_has_its_address_before_its_status_says_it() {
+    let pod = json!({"kind": "Pod", "metadata": {"name": "new", "namespace": "shop", "uid": "new"}, "status": {}});
+    let plane = plane(view_of(&[pod]), World::default(), None);
+    let told = source(&plane, &End::Pod("new".into()));
+    assert_eq!(told.map(|address| address.ip().to_string()).as_deref(), Some("10.42.0.7"));
 }
 
 #[tokio::test]

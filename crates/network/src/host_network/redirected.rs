@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 
-use super::tracking::Tracking;
+use super::Hands;
 use crate::DataPlane;
 use crate::accept;
 use crate::carry::both_ways;
@@ -35,7 +35,6 @@ const QUESTIONS_MAX: usize = 1024;
 pub(super) struct Sockets {
     connections: TcpListener,
     datagrams: Arc<UdpSocket>,
-    tracking: Tracking,
 }
 
 impl Sockets {
@@ -48,7 +47,7 @@ impl Sockets {
         let datagrams = Arc::new(datagram_socket()?);
         setsockopt(&datagrams, sockopt::Ipv4OrigDstAddr, &true).map_err(io::Error::from)?;
         let connections = TcpListener::from_std(connections.into())?;
-        Ok(Self { connections, datagrams, tracking: Tracking::open()? })
+        Ok(Self { connections, datagrams })
     }
 
     /// The ports: of connections, of datagrams.
@@ -57,9 +56,9 @@ impl Sockets {
     }
 
     /// Takes what comes until it is closed.
-    pub(super) async fn serve(self, plane: Arc<DataPlane>, closed: CancellationToken) {
+    pub(super) async fn serve(self, plane: Arc<DataPlane>, hands: Arc<Hands>, closed: CancellationToken) {
         let connections = accept(&plane, &self.connections, &closed);
-        let datagrams = receive(&plane, &self.datagrams, &self.tracking, &closed);
+        let datagrams = receive(&plane, &self.datagrams, &hands, &closed);
         tokio::select! {
             () = connections => {}
             () = datagrams => {}
@@ -163,7 +162,7 @@ fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
     }
 }
 
-async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, tracking: &Tracking, closed: &CancellationToken) {
+async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, hands: &Hands, closed: &CancellationToken) {
     let (flows, questions) = (Flows::default(), Arc::new(Semaphore::new(QUESTIONS_MAX)));
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -173,7 +172,7 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, tracking: &Tra
         };
         let Ok((length, from, own)) = received else { continue };
         // Asked each time: a client may send to others from the same port, which is a flow of its own.
-        let to = match tracking.meant_by(from, own) {
+        let to = match hands.meant_by(from, own).await {
             Ok(to) => to,
             Err(error) => {
                 tracing::debug!(%from, %error, "a datagram is lost: nobody knows whom it was meant for");

@@ -110,15 +110,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::view_of;
+    use crate::testing::{provider, view_of};
 
     fn encoded(text: &str) -> String {
         base64::engine::general_purpose::STANDARD.encode(text)
-    }
-
-    #[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
-    fn provider() -> Arc<CryptoProvider> {
-        Arc::new(rustls::crypto::ring::default_provider())
     }
 
     #[test]

@@ -14,9 +14,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::Shared;
-use super::proxy::{self, Client};
+use super::proxy::{self, Client, Switched};
 use crate::Ending;
 use crate::accept;
 
@@ -70,12 +71,14 @@ async fn requests(
     client: Client,
     closed: &CancellationToken,
 ) {
+    // Those that switch protocols leave the connection's own task, and hold its place all the same.
+    let switched = Switched { running: TaskTracker::new(), closed: closed.clone() };
     let service = service_fn(|request: http::Request<Incoming>| {
-        let shared = Arc::clone(shared);
+        let (shared, switched) = (Arc::clone(shared), switched.clone());
         async move {
             let routes = shared.routes();
             let request = request.map(|body| Body::new(Ending::new(body)));
-            let response = proxy::respond(&shared.plane, &routes, client, request).await;
+            let response = proxy::respond(&shared.plane, &routes, client, &switched, request).await;
             Ok::<_, Infallible>(response.map(Ending::new))
         }
     });
@@ -95,7 +98,8 @@ async fn requests(
             if let Err(error) = ended {
                 tracing::debug!(%error, "a connection to an Ingress ended");
             }
-            return;
+            switched.running.close();
+            return switched.running.wait().await;
         }
         () = closed.cancelled() => {}
     }

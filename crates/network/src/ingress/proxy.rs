@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::routes::{Routes, Target};
 use crate::DataPlane;
-use crate::carry::both_ways;
 use crate::dialer::{self, Protocol, ServicePort, Via};
-use crate::tunnel::proxy::drop_hop_by_hop;
+use crate::tunnel::proxy::{both_upgraded, drop_hop_by_hop, join_cookies, upgrade_of};
 
 /// How long a backend may take until its answer begins.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
@@ -29,6 +30,13 @@ pub(super) struct Client {
     pub(super) is_https: bool,
 }
 
+/// The connections of a client that have switched protocols.
+#[derive(Clone, Debug)]
+pub(super) struct Switched {
+    pub(super) running: TaskTracker,
+    pub(super) closed: CancellationToken,
+}
+
 /// Why a request is answered here.
 type Refusal = (StatusCode, String);
 
@@ -37,9 +45,10 @@ pub(super) async fn respond(
     plane: &Arc<DataPlane>,
     routes: &Routes,
     client: Client,
+    switched: &Switched,
     request: Request<Body>,
 ) -> Response<Body> {
-    match pass_on(plane, routes, client, request).await {
+    match pass_on(plane, routes, client, switched, request).await {
         Ok(response) => response,
         Err((code, why)) => {
             let mut response = Response::new(Body::from(format!("{why}\n")));
@@ -54,6 +63,7 @@ async fn pass_on(
     plane: &Arc<DataPlane>,
     routes: &Routes,
     client: Client,
+    switched: &Switched,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Refusal> {
     let host = host_of(&request).ok_or((StatusCode::BAD_REQUEST, "the request names no host".into()))?;
@@ -76,11 +86,8 @@ async fn pass_on(
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
         let ours = hyper::upgrade::on(&mut answer);
         let theirs = theirs.ok_or((StatusCode::BAD_GATEWAY, "the backend switches protocols unasked".into()))?;
-        tokio::spawn(async move {
-            if let (Ok(ours), Ok(theirs)) = (ours.await, theirs.await) {
-                let _ = both_ways(TokioIo::new(ours), TokioIo::new(theirs)).await;
-            }
-        });
+        let closed = switched.closed.clone();
+        switched.running.spawn(async move { closed.run_until_cancelled(both_upgraded(ours, theirs)).await });
         return Ok(answer.map(|_| Body::empty()));
     }
     let (mut head, body) = answer.into_parts();
@@ -108,13 +115,6 @@ fn service_port(plane: &DataPlane, target: &Target, client: IpAddr) -> Result<Se
     Ok(ServicePort { service, port, protocol: Protocol::Tcp, peer: client.to_string(), via: Via::Anyhow, from })
 }
 
-/// The protocol that the connection is to become, where one is asked for.
-fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
-    let connection = headers.get(header::CONNECTION)?.to_str().ok()?;
-    let asks = connection.split(',').any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
-    headers.get(header::UPGRADE).filter(|_| asks).cloned()
-}
-
 /// The request as the backend gets it. `X-Forwarded-*` name the client and what it asked for, whatever the client said there.
 fn forwarded(
     request: Request<Body>,
@@ -127,6 +127,7 @@ fn forwarded(
     parts.uri = path.into();
     parts.version = Version::HTTP_11;
     drop_hop_by_hop(&mut parts.headers);
+    join_cookies(&mut parts.headers);
     let headers = &mut parts.headers;
     for name in ["forwarded", "x-forwarded-server"] {
         headers.remove(name);

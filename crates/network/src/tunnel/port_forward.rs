@@ -13,8 +13,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Status, Uid};
 use coracle_node::runtime::{ByteStream, Drained};
 use futures_util::{Stream, StreamExt as _};
+use http::Response;
 use http::request::Parts;
-use http::{HeaderValue, Response, header};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -22,12 +22,14 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::Place;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
-use super::upgrade::{self, MESSAGE_MAX, Outgoing, PIECE, PIECES_MAX};
+use super::upgrade::{self, Coding, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
 use crate::dialer::{self, PodPort, Protocol};
 
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
-const CHANNELS: [&str; 2] = ["v4.channel.k8s.io", "portforward.k8s.io"];
+/// What is spoken in a WebSocket; a client that names nothing speaks the second.
+const WEBSOCKET_PROTOCOLS: [&str; 4] =
+    [SPDY_IN_WEBSOCKET, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "portforward.k8s.io"];
 /// What a session over SPDY says it is about.
 const STREAM_PROTOCOL: &str = "portforward.k8s.io";
 /// How many connections one session carries at a time.
@@ -68,23 +70,18 @@ pub fn respond(
             Session::new(target, outgoing).run(incoming)
         });
     };
-    let asks = parts.headers.contains_key(header::SEC_WEBSOCKET_PROTOCOL);
-    let websocket = websocket.protocols([SPDY_IN_WEBSOCKET, CHANNELS[0], CHANNELS[1]]).max_message_size(MESSAGE_MAX);
-    match websocket.selected_protocol().map(HeaderValue::as_bytes) {
-        Some(protocol) if protocol == SPDY_IN_WEBSOCKET.as_bytes() => Ok(websocket.on_upgrade(|socket| async move {
+    let (websocket, protocol) = upgrade::agree(websocket, &WEBSOCKET_PROTOCOLS)?;
+    match protocol {
+        SPDY_IN_WEBSOCKET => Ok(websocket.on_upgrade(|socket| async move {
             let shutdown = target.plane.shutdown.clone();
-            let (outgoing, incoming) = upgrade::messages(socket);
+            let (outgoing, incoming) = upgrade::messages(socket, Coding::Binary);
             shutdown.run_until_cancelled(Session::new(target, outgoing).run(incoming)).await;
         })),
-        None if asks => Err(Status::bad_request(format!(
-            "unable to upgrade: none of the requested subprotocols is supported: want {SPDY_IN_WEBSOCKET} or {}",
-            CHANNELS[0]
-        ))),
         _ if ports.is_empty() => Err(Status::bad_request("query parameter \"ports\" is required")),
         _ if ports.len() > PORTS_MAX => Err(Status::bad_request(format!("at most {PORTS_MAX} ports can be forwarded"))),
-        _ => Ok(websocket.on_upgrade(|socket| async move {
+        _ => Ok(websocket.on_upgrade(move |socket| async move {
             let shutdown = target.plane.shutdown.clone();
-            let (outgoing, incoming) = upgrade::messages(socket);
+            let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
             shutdown.run_until_cancelled(channels(target, ports, outgoing, incoming)).await;
         })),
     }

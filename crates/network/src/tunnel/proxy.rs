@@ -1,6 +1,9 @@
 //! Requests that the API server passes on to a pod or a service, bodies streamed both ways.
 
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use coracle_api::resources::{PODS, SERVICES};
@@ -9,15 +12,25 @@ use coracle_node::runtime::ByteStream;
 use coracle_store::View;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite, split as split_stream};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
+use super::Place;
 use crate::DataPlane;
+use crate::carry::one_way;
 use crate::dialer::{self, End, PodPort, Protocol, ServicePort, Via};
 
 /// How many parts a path has before what is passed on: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
 const OWN_PARTS: usize = 7;
+/// How long a target may take for its TLS handshake, as in Kubernetes.
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
+/// How long one end of a connection that has switched protocols may go on after the other end has said its last.
+const HALF_WAIT: Duration = Duration::from_secs(10);
 /// Headers of one connection (RFC 9110, 7.6.1), beside those that `Connection` names.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
@@ -28,6 +41,14 @@ const HOP_BY_HOP: [&str; 8] = [
     "te",
     "transfer-encoding",
     "upgrade",
+];
+const FORWARDED_FOR: &str = "x-forwarded-for";
+/// Headers by which a target would let pages of other sites read what the API server answers.
+const CROSS_ORIGIN: [&str; 4] = [
+    "access-control-allow-credentials",
+    "access-control-allow-headers",
+    "access-control-allow-methods",
+    "access-control-allow-origin",
 ];
 
 /// The pod or Service that a request is passed on to.
@@ -41,8 +62,12 @@ pub struct Target {
     pub name: String,
     /// The port, by number or name; `None`: the first port of a pod, the unnamed port of a Service.
     pub port: Option<String>,
-    /// Whether the client asks for TLS to the pod, which is refused.
+    /// Whether the target speaks TLS. Its certificate is not checked.
     pub https: bool,
+    /// The address of the client.
+    pub client: Option<IpAddr>,
+    /// Dropped when a connection ends that has switched protocols.
+    pub place: Place,
 }
 
 /// Whether a path asks for a request to be passed on, so that its body is not for the API server.
@@ -56,6 +81,8 @@ pub fn is_proxy(path: &str) -> bool {
 
 /// Passes a request on and answers with what comes back. `parts` are those of the client's request.
 ///
+/// A redirection is the client's to follow. One that stays with the target leads back here.
+///
 /// # Errors
 ///
 /// When there is no such pod, Service or port, or nothing answers there.
@@ -65,28 +92,39 @@ pub async fn respond(
     parts: &Parts,
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let Some(rest) = rest(parts.uri.path()) else { return Ok(with_slash(&parts.uri)) };
-    if target.https {
-        return Err(unreachable("https is not supported: use http"));
+    let (own, rest) = split(parts.uri.path());
+    let upgrade = upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
+    // After another method a browser would ask there with GET, and without the body.
+    if rest.is_empty() && upgrade.is_none() && matches!(parts.method, Method::GET | Method::HEAD) {
+        return Ok(with_slash(&parts.uri));
     }
     let (stream, host) = dial(plane, &target).await?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream.compat())).await.map_err(|error| unreachable(&error.to_string()))?;
-    tokio::spawn(connection);
-    let request = request(parts, rest, &host, body)?;
-    let response = sender.send_request(request).await.map_err(|error| unreachable(&error.to_string()))?;
+    let mut request = request(parts, rest, &host, upgrade.as_ref().map(|(protocol, _)| protocol), body)?;
+    tell_client(request.headers_mut(), target.client);
+    let mut response =
+        if target.https { send(secure(stream).await?, request).await? } else { send(stream.compat(), request).await? };
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let (_, client) = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
+        let (here, shutdown, place) = (hyper::upgrade::on(&mut response), plane.shutdown.clone(), target.place);
+        tokio::spawn(async move {
+            let _place = place;
+            shutdown.run_until_cancelled(both_upgraded(here, client)).await;
+        });
+        return Ok(response.map(|_| Body::empty()));
+    }
     let (mut head, body) = response.into_parts();
     head.version = Version::default();
     drop_hop_by_hop(&mut head.headers);
-    let own: String = parts.uri.path().strip_suffix(rest).unwrap_or_default().into();
-    relocate(&mut head.headers, &own);
+    for name in CROSS_ORIGIN {
+        head.headers.remove(name);
+    }
+    relocate(&mut head.headers, own, &[&host, asked_host(parts).unwrap_or_default()]);
     Ok(Response::from_parts(head, Body::new(body)))
 }
 
-/// The path as it came, behind `proxy`; `None` when not even a slash is there.
-fn rest(path: &str) -> Option<&str> {
-    let at = path.match_indices('/').nth(OWN_PARTS)?.0;
-    Some(&path[at..])
+/// The path up to `proxy`, and the rest as it came: empty when not even a slash is there.
+fn split(path: &str) -> (&str, &str) {
+    path.split_at(path.match_indices('/').nth(OWN_PARTS).map_or(path.len(), |(at, _)| at))
 }
 
 /// Relative links of a page need the slash: a browser is sent there.
@@ -98,6 +136,42 @@ fn with_slash(uri: &Uri) -> Response<Body> {
         response.headers_mut().insert(header::LOCATION, location);
     }
     response
+}
+
+/// TLS with the target. Kubernetes connects to an address, so it tells no name.
+async fn secure(stream: ByteStream) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static, Status> {
+    let nameless = ServerName::IpAddress(IpAddr::V4(Ipv4Addr::UNSPECIFIED).into());
+    match tokio::time::timeout(HANDSHAKE_WAIT, coracle_probe::secure(stream, nameless)).await {
+        Ok(secured) => secured.map_err(|why| unreachable(&why)),
+        Err(_) => Err(unreachable("net/http: TLS handshake timeout")),
+    }
+}
+
+async fn send(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Body>,
+) -> Result<Response<Incoming>, Status> {
+    let failed = |error: hyper::Error| unreachable(&error.to_string());
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    tokio::spawn(connection.with_upgrades());
+    sender.send_request(request).await.map_err(failed)
+}
+
+/// Carries what two ends say to each other after both have switched protocols. An end that does not close after the other one did would hold
+/// the connection for ever, so it has a limited time.
+pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
+    let (Ok(one), Ok(other)) = (one.await, other.await) else { return };
+    let (mut from_one, mut to_one) = split_stream(TokioIo::new(one));
+    let (mut from_other, mut to_other) = split_stream(TokioIo::new(other));
+    let mut there = std::pin::pin!(one_way(&mut from_one, &mut to_other));
+    let mut back = std::pin::pin!(one_way(&mut from_other, &mut to_one));
+    let rest = tokio::select! {
+        ended = &mut there => ended.map(|()| back as Pin<&mut (dyn Future<Output = _> + Send)>),
+        ended = &mut back => ended.map(|()| there as _),
+    };
+    if let Ok(rest) = rest {
+        let _ = tokio::time::timeout(HALF_WAIT, rest).await;
+    }
 }
 
 async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, String), Status> {
@@ -124,8 +198,11 @@ fn service_port(view: &View, target: &Target) -> Result<ServicePort, Status> {
         via: Via::Anyhow,
         from: End::Node,
     };
-    match (&target.port, port) {
-        (Some(port), None) => Err(unavailable(format!("no service port {port:?} found for service {:?}", target.name))),
+    let number = target.port.as_deref().and_then(|port| port.parse::<i64>().ok());
+    match (number, port) {
+        (Some(number), None) => {
+            Err(unavailable(format!("no service port {number} found for service {:?}", target.name)))
+        }
         _ if port.is_none() || !dialer::has_endpoints(view, &to) => {
             Err(unavailable(format!("no endpoints available for service {:?}", target.name)))
         }
@@ -133,7 +210,7 @@ fn service_port(view: &View, target: &Target) -> Result<ServicePort, Status> {
     }
 }
 
-/// The pod's node, uid, address and port: the one that is asked for, or the first that it names, or 80.
+/// The pod's node, uid, address and port: the one that is asked for, or the first that it names, or that of the scheme.
 fn pod_port(view: &View, target: &Target) -> Result<(String, coracle_api::Uid, String, u16), Status> {
     let key = ObjectKey::new(PODS, &target.namespace, &target.name);
     let not_found = || Status::not_found(&key.resource, &target.name);
@@ -143,7 +220,7 @@ fn pod_port(view: &View, target: &Target) -> Result<(String, coracle_api::Uid, S
     let mut ports = containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
     let number = |port: &serde_json::Value| port["containerPort"].as_u64().and_then(|port| u16::try_from(port).ok());
     let port = match target.port.as_deref() {
-        None => ports.next().and_then(number).or(Some(80)),
+        None => ports.next().and_then(number).or(Some(default_port(target.https))),
         Some(text) => text.parse().ok().or_else(|| ports.find(|port| port["name"] == text).and_then(number)),
     };
     let unknown =
@@ -152,12 +229,36 @@ fn pod_port(view: &View, target: &Target) -> Result<(String, coracle_api::Uid, S
     Ok((node, uid, address, port.ok_or_else(unknown)?))
 }
 
+fn default_port(https: bool) -> u16 {
+    if https { 443 } else { 80 }
+}
+
+/// The host that the client asked for, as it names it.
+fn asked_host(parts: &Parts) -> Option<&str> {
+    let named = || parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    parts.uri.authority().map(http::uri::Authority::as_str).or_else(named)
+}
+
+/// The protocol that the connection is to become, where one is asked for.
+pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
+    let connection = headers.get(header::CONNECTION)?.to_str().ok()?;
+    let asks = connection.split(',').any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
+    headers.get(header::UPGRADE).filter(|_| asks).cloned()
+}
+
 /// The request as it is passed on: without what is between the client and the API server only, its credentials first of all.
-fn request(parts: &Parts, rest: &str, host: &str, body: Body) -> Result<Request<Body>, Status> {
+fn request(
+    parts: &Parts,
+    rest: &str,
+    host: &str,
+    protocol: Option<&HeaderValue>,
+    body: Body,
+) -> Result<Request<Body>, Status> {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let path = if rest.is_empty() { "/" } else { rest };
     let mut request = Request::new(body);
     *request.method_mut() = parts.method.clone();
-    *request.uri_mut() = format!("{rest}{query}").parse().map_err(|_| Status::bad_request("the path is not valid"))?;
+    *request.uri_mut() = format!("{path}{query}").parse().map_err(|_| Status::bad_request("the path is not valid"))?;
     let headers = request.headers_mut();
     headers.clone_from(&parts.headers);
     drop_hop_by_hop(headers);
@@ -169,8 +270,8 @@ fn request(parts: &Parts, rest: &str, host: &str, body: Body) -> Result<Request<
     for name in headers.keys().filter(|name| credentials(name)).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
-    if let Some(original) = parts.headers.get(header::HOST) {
-        headers.insert("x-forwarded-host", original.clone());
+    if let Some(original) = asked_host(parts).and_then(|host| HeaderValue::from_str(host).ok()) {
+        headers.insert("x-forwarded-host", original);
     }
     headers.insert("x-forwarded-proto", HeaderValue::from_static("https"));
     if let Ok(uri) = HeaderValue::from_str(parts.uri.path()) {
@@ -178,12 +279,36 @@ fn request(parts: &Parts, rest: &str, host: &str, body: Body) -> Result<Request<
     }
     let host = HeaderValue::from_str(host).map_err(|_| Status::bad_request("the name is no host name"))?;
     headers.insert(header::HOST, host);
-    // One request a connection.
-    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-    if matches!(parts.method, Method::GET | Method::HEAD) && !parts.headers.contains_key(header::CONTENT_LENGTH) {
-        *request.body_mut() = Body::empty();
+    match protocol {
+        Some(protocol) => {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            headers.insert(header::UPGRADE, protocol.clone());
+        }
+        // One request a connection.
+        None => drop(headers.insert(header::CONNECTION, HeaderValue::from_static("close"))),
     }
+    join_cookies(request.headers_mut());
     Ok(request)
+}
+
+/// Adds the client's address to those that the client names before it.
+fn tell_client(headers: &mut HeaderMap, client: Option<IpAddr>) {
+    let Some(client) = client else { return };
+    let named = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok().map(str::to_owned));
+    let all = named.chain([client.to_string()]).collect::<Vec<_>>().join(", ");
+    if let Ok(all) = HeaderValue::from_str(&all) {
+        headers.insert(FORWARDED_FOR, all);
+    }
+}
+
+/// HTTP/2 splits the cookies of a request into several fields, and HTTP/1.1 has one (RFC 9113, 8.2.3).
+pub(crate) fn join_cookies(headers: &mut HeaderMap) {
+    let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
+        headers.insert(header::COOKIE, joined);
+    }
 }
 
 /// Drops the headers that are of one connection.
@@ -200,13 +325,43 @@ pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// A redirection within the target stays behind the proxy's path.
-fn relocate(headers: &mut HeaderMap, own: &str) {
+/// A redirection within the target stays behind the proxy's path. `hosts` are the names that the target may have for itself.
+fn relocate(headers: &mut HeaderMap, own: &str, hosts: &[&str]) {
     let location = headers.get(header::LOCATION).and_then(|value| value.to_str().ok());
-    let inside = location.filter(|location| location.starts_with('/') && !location.starts_with("//"));
-    if let Some(Ok(moved)) = inside.map(|path| HeaderValue::from_str(&format!("{own}{path}"))) {
+    if let Some(Ok(moved)) = location.and_then(|to| relocated(to, own, hosts)).map(|to| HeaderValue::from_str(&to)) {
         headers.insert(header::LOCATION, moved);
     }
+}
+
+/// Where a redirection leads behind the proxy; `None` when it stays as it is: it is relative, or leads elsewhere.
+fn relocated(to: &str, own: &str, hosts: &[&str]) -> Option<String> {
+    let (scheme, rest) = match to.split_once("//") {
+        Some((scheme, rest)) if scheme.is_empty() || is_scheme(scheme) => (Some(scheme), rest),
+        _ => (None, to),
+    };
+    let path = match scheme {
+        None => rest,
+        Some(scheme) => {
+            let (host, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+            let host = with_port(host, default_port(!scheme.eq_ignore_ascii_case("http:")));
+            // The API server is reached by HTTPS, and the target's own name has its port.
+            let is_target = hosts.iter().any(|own| with_port(own, 443).eq_ignore_ascii_case(&host));
+            if is_target { path } else { return None }
+        }
+    };
+    let is_behind = path.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));
+    path.starts_with('/').then(|| if is_behind { path.to_owned() } else { format!("{own}{path}") })
+}
+
+fn is_scheme(text: &str) -> bool {
+    text.strip_suffix(':')
+        .is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte)))
+}
+
+/// A host with its port, which is this one where none is named.
+fn with_port(host: &str, port: u16) -> String {
+    let is_named = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if is_named { host.to_owned() } else { format!("{host}:{port}") }
 }
 
 fn unavailable(message: impl Into<String>) -> Status {
@@ -218,64 +373,4 @@ fn unreachable(why: &str) -> Status {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PATH: &str = "/api/v1/namespaces/shop/services/web:http/proxy/a%20b/c";
-
-    fn parts(path: &str) -> Parts {
-        let request = Request::builder()
-            .uri(format!("{path}?q=1"))
-            .header("host", "127.0.0.1:6443")
-            .header("authorization", "Bearer secret")
-            .header("impersonate-user", "somebody")
-            .header("connection", "keep-alive, x-mine")
-            .header("x-mine", "1")
-            .header("te", "trailers")
-            .header("accept", "text/plain");
-        request.body(()).unwrap().into_parts().0
-    }
-
-    #[test]
-    fn only_the_proxy_of_pods_and_services_gets_bodies() {
-        assert!(is_proxy(PATH));
-        assert!(is_proxy("/api/v1/namespaces/shop/pods/web/proxy"));
-        for path in
-            ["/api/v1/namespaces/shop/pods/proxy", "/api/v1/namespaces/proxy", "/api/v1/namespaces/shop/pods/web/log"]
-        {
-            assert!(!is_proxy(path), "{path}");
-        }
-    }
-
-    #[test]
-    fn a_request_is_passed_on_without_credentials_and_with_its_path_as_it_came() {
-        let parts = parts(PATH);
-        let request = request(&parts, rest(PATH).unwrap(), "web.shop.svc:80", Body::empty()).unwrap();
-        assert_eq!(request.uri(), "/a%20b/c?q=1");
-        let headers = request.headers();
-        for dropped in ["authorization", "impersonate-user", "x-mine", "te"] {
-            assert!(!headers.contains_key(dropped), "{dropped}");
-        }
-        assert_eq!(headers["host"], "web.shop.svc:80");
-        assert_eq!(headers["x-forwarded-host"], "127.0.0.1:6443");
-        assert_eq!(headers["accept"], "text/plain");
-    }
-
-    #[test]
-    fn a_path_without_a_slash_is_sent_to_the_one_with_it() {
-        let path = "/api/v1/namespaces/shop/pods/web/proxy";
-        assert_eq!(rest(path), None);
-        assert_eq!(with_slash(&parts(path).uri).headers()["location"], format!("{path}/?q=1"));
-    }
-
-    #[test]
-    fn redirections_stay_behind_the_proxy() {
-        let mut headers = HeaderMap::new();
-        headers.insert("location", HeaderValue::from_static("/login"));
-        relocate(&mut headers, "/api/v1/namespaces/shop/pods/web/proxy");
-        assert_eq!(headers["location"], "/api/v1/namespaces/shop/pods/web/proxy/login");
-        headers.insert("location", HeaderValue::from_static("https://example.com/"));
-        relocate(&mut headers, "/x");
-        assert_eq!(headers["location"], "https://example.com/");
-    }
-}
+mod tests;

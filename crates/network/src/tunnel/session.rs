@@ -14,8 +14,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Reason, Status};
 use coracle_node::runtime::{ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize};
 use futures_util::{Stream, StreamExt as _};
+use http::Response;
 use http::request::Parts;
-use http::{HeaderValue, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,11 +24,13 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, FuturesAsyncWriteCompat
 
 use super::Place;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
-use super::upgrade::{self, Incoming, MESSAGE_MAX, Outgoing, PIECE, PIECES_MAX};
+use super::upgrade::{self, Coding, Incoming, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
 
-/// The protocols of channels in a WebSocket, the newest first. The fifth can say that standard input is at its end.
-const WEBSOCKET_PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
+/// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the first version. The fifth can say that
+/// standard input is at its end, and from the fourth on the end of the program is told as a `Status`.
+const WEBSOCKET_PROTOCOLS: [&str; 5] =
+    ["v5.channel.k8s.io", "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io"];
 /// The protocol of streams in SPDY.
 const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 /// How long a client has to open the streams that it asked for.
@@ -44,6 +46,30 @@ enum Channel {
     Stderr = 2,
     Error = 3,
     Resize = 4,
+}
+
+/// How a client is told how the program ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LastWord {
+    /// As a `Status`.
+    Status,
+    /// As a sentence, when it failed.
+    Failure,
+}
+
+impl LastWord {
+    /// That of a protocol for channels in a WebSocket.
+    fn of(protocol: &str) -> Self {
+        if protocol.starts_with('v') { Self::Status } else { Self::Failure }
+    }
+
+    fn tell(self, exit: Result<i32, OpenError>) -> Vec<u8> {
+        let status = status(exit);
+        match self {
+            Self::Status => serde_json::to_vec(&status).unwrap_or_default(),
+            Self::Failure => status["message"].as_str().unwrap_or_default().into(),
+        }
+    }
 }
 
 /// What a client says.
@@ -85,13 +111,7 @@ pub async fn respond(
     websocket: Option<WebSocketUpgrade>,
     parts: &Parts,
 ) -> Result<Response<Body>, Status> {
-    let websocket = websocket.map(|upgrade| upgrade.protocols(WEBSOCKET_PROTOCOLS).max_message_size(MESSAGE_MAX));
-    let protocol = websocket.as_ref().map(|upgrade| upgrade.selected_protocol().map(HeaderValue::as_bytes).is_some());
-    if protocol == Some(false) {
-        let spoken = WEBSOCKET_PROTOCOLS.join(" or ");
-        let why = format!("unable to upgrade: none of the requested subprotocols is supported: want {spoken}");
-        return Err(Status::bad_request(why));
-    }
+    let websocket = websocket.map(|upgrade| upgrade::agree(upgrade, &WEBSOCKET_PROTOCOLS)).transpose()?;
     if websocket.is_none() && !parts.headers.contains_key(http::header::UPGRADE) {
         return Err(Status::bad_request("Upgrade request required"));
     }
@@ -99,7 +119,7 @@ pub async fn respond(
     let wanted = Wanted { stdin: session.stdin, stdout: session.stdout, stderr: session.stderr, tty: session.tty };
     let session = open(&plane, &node, session).await?;
     let shutdown = plane.shutdown.clone();
-    let Some(websocket) = websocket else {
+    let Some((websocket, protocol)) = websocket else {
         return upgrade::to_spdy(parts, &[SPDY_PROTOCOL], shutdown, move |_, outgoing, incoming| async move {
             let _place = place;
             over_spdy(session, wanted, outgoing, incoming).await;
@@ -107,8 +127,9 @@ pub async fn respond(
     };
     Ok(websocket.on_upgrade(move |socket| async move {
         let _place = place;
-        let (outgoing, incoming) = upgrade::messages(socket);
-        shutdown.run_until_cancelled(over_channels(session, wanted, outgoing, incoming)).await;
+        let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
+        let carried = over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming));
+        shutdown.run_until_cancelled(carried).await;
     }))
 }
 
@@ -122,7 +143,12 @@ async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Ses
 }
 
 /// A session over numbered channels.
-async fn over_channels(session: Session, wanted: Wanted, outgoing: Outgoing, incoming: Incoming) {
+async fn over_channels(
+    session: Session,
+    wanted: Wanted,
+    last_word: LastWord,
+    (outgoing, incoming): (Outgoing, Incoming),
+) {
     let frame = |channel: Channel, bytes: &[u8], fin: bool| {
         if fin && bytes.is_empty() {
             return Bytes::new();
@@ -149,7 +175,7 @@ async fn over_channels(session: Session, wanted: Wanted, outgoing: Outgoing, inc
             _ => None,
         }))
     });
-    join(session, said, &outgoing, frame).await;
+    join(session, said, &outgoing, last_word, frame).await;
 }
 
 /// A terminal's size, as clients tell it.
@@ -207,7 +233,7 @@ async fn over_spdy(session: Session, wanted: Wanted, outgoing: Outgoing, mut inc
         }
     });
     let said = said.flat_map(futures_util::stream::iter);
-    join(session, Box::pin(said), &outgoing, frame).await;
+    join(session, Box::pin(said), &outgoing, LastWord::Status, frame).await;
 }
 
 /// Takes the client's streams until all that it asked for are there; also what it said meanwhile. `None`: it goes, or makes no sense.
@@ -271,6 +297,7 @@ async fn join(
     session: Session,
     said: impl Stream<Item = Said> + Unpin,
     outgoing: &Outgoing,
+    last_word: LastWord,
     frame: impl Fn(Channel, &[u8], bool) -> Bytes,
 ) {
     let Session { stdin, stdout, stderr, resize, exit } = session;
@@ -284,8 +311,10 @@ async fn join(
         };
         let (_, code) = tokio::join!(outputs, exit);
         // The last word, after everything that the program wrote.
-        let status = serde_json::to_vec(&status(code)).unwrap_or_default();
-        let _ = outgoing.send(frame(Channel::Error, &status, true)).await;
+        let last = frame(Channel::Error, &last_word.tell(code), true);
+        if !last.is_empty() {
+            let _ = outgoing.send(last).await;
+        }
     };
     let mut ends = std::pin::pin!(ends);
     let mut feeds: Pin<&mut (dyn Future<Output = ()> + Send)> = std::pin::pin!(feed(stdin, waiting));
@@ -379,6 +408,33 @@ mod tests {
         assert_eq!(status["details"]["causes"][0], json!({"reason": "ExitCode", "message": "3"}));
         assert_eq!(super::status(Ok(0)), json!({"metadata": {}, "status": "Success"}));
         assert_eq!(super::status(Err(OpenError("gone".into())))["reason"], "InternalError");
+    }
+
+    /// What a client hears last whose program ends so.
+    async fn heard(protocol: &str, code: i32) -> Vec<u8> {
+        let exit = Box::pin(std::future::ready(Ok(code)));
+        let session = Session { stdin: None, stdout: None, stderr: None, resize: None, exit };
+        let wanted = Wanted { stdin: false, stdout: true, stderr: false, tty: false };
+        let (outgoing, mut pieces) = mpsc::channel(PIECES_MAX);
+        let incoming: Incoming = Box::pin(futures_util::stream::pending());
+        over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming)).await;
+        let mut last = Bytes::new();
+        while let Some(piece) = pieces.recv().await {
+            last = piece;
+        }
+        last.to_vec()
+    }
+
+    #[tokio::test]
+    async fn the_first_protocols_tell_a_failure_as_a_sentence_and_success_not_at_all() {
+        let sentence = "command terminated with non-zero exit code: exit status 3";
+        for protocol in ["", "channel.k8s.io", "base64.channel.k8s.io"] {
+            assert_eq!(heard(protocol, 3).await, [b"\x03", sentence.as_bytes()].concat(), "{protocol}");
+            assert_eq!(heard(protocol, 0).await, b"\x01", "{protocol}: only that the session is open");
+        }
+        for protocol in ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", "v5.channel.k8s.io"] {
+            assert_eq!(heard(protocol, 0).await, b"\x03{\"metadata\":{},\"status\":\"Success\"}", "{protocol}");
+        }
     }
 
     #[test]

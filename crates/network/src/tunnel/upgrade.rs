@@ -1,10 +1,14 @@
-//! Connections that stop speaking HTTP: a WebSocket's messages and SPDY's bytes, both as pieces each way.
+//! Connections that stop speaking HTTP: a WebSocket's messages and SPDY's bytes, both as pieces each way, and WebSockets that only tell.
 
 use std::pin::Pin;
+use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::WebSocketUpgrade;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, close_code};
-use bytes::{Bytes, BytesMut};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::Status;
 use futures_util::{SinkExt as _, Stream, StreamExt as _, stream};
 use http::request::Parts;
@@ -13,42 +17,150 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+use super::Place;
 
 /// How much is read of a pod at a time.
 pub(super) const PIECE: usize = 32 << 10;
 /// How many pieces wait for the client, and for each stream's pod. Beyond, the sender waits.
 pub(super) const PIECES_MAX: usize = 16;
 /// How long a message of a client may be.
-pub(super) const MESSAGE_MAX: usize = 4 << 20;
+const MESSAGE_MAX: usize = 4 << 20;
+/// How long a client has to hear that a WebSocket is closed.
+const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
 /// Pieces for the client, in the transport's own framing.
 pub(super) type Outgoing = mpsc::Sender<Bytes>;
 /// Pieces from the client.
 pub(super) type Incoming = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
+/// Agrees with a client on the first of these protocols that it speaks; empty when it names none.
+///
+/// # Errors
+///
+/// When it speaks others alone.
+pub fn agree(
+    websocket: WebSocketUpgrade,
+    protocols: &[&'static str],
+) -> Result<(WebSocketUpgrade, &'static str), Status> {
+    let websocket = bounded(websocket).protocols(protocols.iter().copied());
+    let chosen = websocket.selected_protocol();
+    match protocols.iter().find(|protocol| chosen.is_some_and(|chosen| *chosen == **protocol)) {
+        Some(protocol) => Ok((websocket, *protocol)),
+        None if websocket.requested_protocols().all(HeaderValue::is_empty) => Ok((websocket, "")),
+        None => {
+            let spoken = protocols.join(" or ");
+            let why = format!("unable to upgrade: none of the requested subprotocols is supported: want {spoken}");
+            Err(Status::bad_request(why))
+        }
+    }
+}
+
+fn bounded(websocket: WebSocketUpgrade) -> WebSocketUpgrade {
+    websocket.max_message_size(MESSAGE_MAX).max_frame_size(MESSAGE_MAX)
+}
+
+/// Tells a client messages over a WebSocket, in which it says nothing itself. The WebSocket is closed after the last message, and when the
+/// client takes nothing for `stall`. The place is dropped with it.
+pub fn tell(
+    websocket: WebSocketUpgrade,
+    said: impl Stream<Item = Message> + Send + 'static,
+    stall: Duration,
+    place: Place,
+) -> Response<Body> {
+    bounded(websocket).on_upgrade(move |socket| async move {
+        let _place = place;
+        let (mut sink, mut source) = socket.split();
+        let telling = async move {
+            let mut said = std::pin::pin!(said.ready_chunks(PIECES_MAX));
+            while let Some(messages) = said.next().await {
+                for message in messages {
+                    timeout(stall, sink.feed(message)).await.ok()?.ok()?;
+                }
+                timeout(stall, sink.flush()).await.ok()?.ok()?;
+            }
+            timeout(stall, sink.send(ended())).await.ok()?.ok()
+        };
+        // What asks whether anybody is there is answered as it is read.
+        let mut gone = std::pin::pin!(async { while let Some(Ok(_)) = source.next().await {} });
+        let told = tokio::select! {
+            () = &mut gone => None,
+            told = telling => told,
+        };
+        if told.is_some() {
+            let _ = timeout(CLOSE_WAIT, gone).await;
+        }
+    })
+}
+
+/// The end of a WebSocket. Without a code clients take it for a broken connection.
+fn ended() -> Message {
+    Message::Close(Some(CloseFrame { code: close_code::NORMAL, reason: "".into() }))
+}
+
+/// How a piece is written in a message of a WebSocket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Coding {
+    /// As it is.
+    Binary,
+    /// As text, for browsers: the number of the channel as a character, and the rest in base64.
+    Base64,
+}
+
+impl Coding {
+    /// That of a protocol for numbered channels.
+    pub(super) fn of(protocol: &str) -> Self {
+        if protocol.contains("base64.") { Self::Base64 } else { Self::Binary }
+    }
+
+    fn encode(self, piece: Bytes) -> Message {
+        match (self, piece.split_first()) {
+            (Self::Base64, Some((channel, rest))) => {
+                let mut text = String::from(char::from(channel.wrapping_add(b'0')));
+                STANDARD.encode_string(rest, &mut text);
+                Message::Text(text.into())
+            }
+            _ => Message::Binary(piece),
+        }
+    }
+
+    /// What a client says; `None` when it is no piece.
+    fn decode(self, message: Message) -> Option<Bytes> {
+        let said: Bytes = match message {
+            Message::Binary(bytes) => bytes,
+            // Some clients send what is text as text.
+            Message::Text(text) => text.into(),
+            _ => return None,
+        };
+        if self == Self::Binary {
+            return Some(said);
+        }
+        let (channel, rest) = said.split_first()?;
+        let mut piece = BytesMut::with_capacity(said.len());
+        piece.put_u8(channel.wrapping_sub(b'0'));
+        piece.put_slice(&STANDARD.decode(rest).ok()?);
+        Some(piece.freeze())
+    }
+}
+
 /// A WebSocket as pieces both ways. It is closed when the sender and all its clones are gone.
-pub(super) fn messages(socket: WebSocket) -> (Outgoing, Incoming) {
+pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming) {
     let (mut sink, source) = socket.split();
     let (outgoing, mut pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
     tokio::spawn(async move {
         while let Some(piece) = pieces.recv().await {
-            if sink.send(Message::Binary(piece)).await.is_err() {
+            if sink.send(coding.encode(piece)).await.is_err() {
                 return;
             }
         }
-        // Without a code clients take it for a broken connection.
-        let _ = sink.send(Message::Close(Some(CloseFrame { code: close_code::NORMAL, reason: "".into() }))).await;
+        let _ = sink.send(ended()).await;
         let _ = sink.close().await;
     });
-    let incoming = source.take_while(|message| std::future::ready(message.is_ok())).filter_map(|message| {
-        std::future::ready(match message {
-            Ok(Message::Binary(bytes)) => Some(bytes),
-            // Some clients send what is text as text.
-            Ok(Message::Text(text)) => Some(text.into()),
-            _ => None,
-        })
-    });
+    let incoming = source
+        .take_while(|message| std::future::ready(message.is_ok()))
+        .filter_map(move |message| std::future::ready(message.ok().and_then(|message| coding.decode(message))));
     (outgoing, Box::pin(incoming))
 }
 
@@ -106,4 +218,44 @@ where
     headers.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
     headers.insert("x-stream-protocol-version", HeaderValue::from_static(protocol));
     Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::extract::FromRequestParts as _;
+    use http::Request;
+
+    use super::*;
+
+    async fn agreed(protocols: &str) -> Option<&'static str> {
+        let request = Request::get("/")
+            .header("connection", "upgrade")
+            .header("upgrade", "websocket")
+            .header("sec-websocket-version", "13")
+            .header("sec-websocket-key", "MTIzNDU2Nzg5MDEyMzQ1Ng==")
+            .header("sec-websocket-protocol", protocols);
+        let mut parts = request.body(()).unwrap().into_parts().0;
+        parts.extensions.insert(hyper::upgrade::on(Request::new(())));
+        let websocket = WebSocketUpgrade::from_request_parts(&mut parts, &()).await.unwrap();
+        agree(websocket, &["v5.channel.k8s.io", "channel.k8s.io"]).ok().map(|(_, protocol)| protocol)
+    }
+
+    #[tokio::test]
+    async fn the_first_protocol_that_a_client_speaks_is_agreed_on_and_none_where_it_names_none() {
+        assert_eq!(agreed("channel.k8s.io, v5.channel.k8s.io").await, Some("v5.channel.k8s.io"));
+        assert_eq!(agreed("channel.k8s.io").await, Some("channel.k8s.io"));
+        assert_eq!(agreed("").await, Some(""));
+        assert_eq!(agreed("v6.channel.k8s.io").await, None);
+    }
+
+    #[test]
+    fn channels_are_written_as_text_for_browsers() {
+        let coding = Coding::of("v4.base64.channel.k8s.io");
+        let piece = Bytes::from_static(b"\x01foo\n");
+        assert_eq!(coding.encode(piece.clone()), Message::Text("1Zm9vCg==".into()));
+        assert_eq!(coding.decode(Message::Text("1Zm9vCg==".into())), Some(piece.clone()));
+        assert_eq!(coding.encode(Bytes::from_static(b"\x01")), Message::Text("1".into()), "nothing is said on it");
+        assert_eq!(coding.decode(Message::Text("0no base64".into())), None);
+        assert_eq!(Coding::of("v4.channel.k8s.io").encode(piece.clone()), Message::Binary(piece));
+    }
 }

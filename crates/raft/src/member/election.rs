@@ -58,6 +58,7 @@ impl Member {
         if self.is_alone() {
             return;
         }
+        self.leave_hanging_disk(now);
         while self.next_tick <= now.mono {
             // The raft crate must not stand for election while the log is not durable up to its end.
             let must_wait = self.installing.is_some() || (self.decides_alone() && !self.is_leader());

@@ -8,8 +8,8 @@ use coracle_base::Rng;
 use super::Fault;
 use crate::{Mutation, Weather};
 
-/// The longest that a container runs that flaps, in microseconds: with its second before it is ready less than what makes it available.
-const FLAP_MAX: u64 = (super::roll::MIN_READY - 1) * 1_000_000;
+/// The longest that a container runs that flaps, in microseconds: much less than what makes it available.
+const FLAP_MAX: u64 = 3_000_000;
 /// What sets the draws of a plan apart from those of its run.
 const DRAWS: u64 = 0x706c_616e;
 /// How often a kind of fault comes in comparison with others, at most.
@@ -54,6 +54,10 @@ pub struct Plan {
     /// How long a container runs that crashes, and one that flaps.
     pub(super) crash_after: Duration,
     pub(super) flap_after: Duration,
+    /// How long one that flaps runs before it listens.
+    pub(super) flap_listens_after: Duration,
+    /// How long pods have to be ready before they count as available while they are rolled, in seconds.
+    pub(super) min_ready: u64,
     /// The longest that a process stands still, and that a clock jumps.
     pub(super) pause_max: Duration,
     pub(super) jump_max: Duration,
@@ -99,12 +103,14 @@ impl Plan {
             ready_after: micros(rng, 0, 3_000_000),
             stop_after: [Some(Duration::ZERO), Some(Duration::from_secs(3)), None][rng.below(3) as usize],
             crash_after: micros(rng, 0, 900_000),
-            flap_after: micros(rng, 2_000_000, FLAP_MAX),
+            flap_after: micros(rng, 1_200_000, FLAP_MAX),
             pause_max: micros(rng, 500_000, 6_000_000),
             jump_max: micros(rng, 1_000_000, 600_000_000),
             slow_factor: 10 + rng.below(200) as u32,
             faults_least: super::FAULTS,
             faults,
+            flap_listens_after: [Duration::ZERO, Duration::from_secs(1)][rng.below(2) as usize],
+            min_ready: [0, super::roll::MIN_READY][rng.below(2) as usize],
         }
     }
 
@@ -122,7 +128,7 @@ impl Plan {
         for (fault, weight) in &mut plan.faults {
             *weight += if shown_by == Some(*fault) { EMPHASIS } else { 0 };
         }
-        if shown_by == Some(Fault::CutWorkingLeader) {
+        if matches!(mutation, Mutation::OldLeaderActs | Mutation::ReadyAtOnce) {
             plan.nodes = plan.nodes.max(2);
         }
         plan
@@ -179,7 +185,9 @@ impl fmt::Display for Plan {
         )?;
         let (ready, stop) = (self.ready_after, self.stop_after);
         writeln!(f, "  containers ready after {ready:?} and stopped after {stop:?}")?;
-        writeln!(f, "  those that crash after {:?}, those that flap after {:?}", self.crash_after, self.flap_after)?;
+        let (crash, flap, listens) = (self.crash_after, self.flap_after, self.flap_listens_after);
+        writeln!(f, "  those that crash after {crash:?}, those that flap after {flap:?} and listen after {listens:?}")?;
+        writeln!(f, "  rolled with at least {} ready seconds", self.min_ready)?;
         let faults = self.faults.iter().filter(|(_, weight)| *weight > 0);
         let faults: Vec<String> = faults.map(|(fault, weight)| format!("{fault:?} {weight}")).collect();
         write!(f, "  faults: {}", faults.join(", "))

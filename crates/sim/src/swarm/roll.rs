@@ -9,7 +9,9 @@ use crate::{Class, MemberId, Side};
 
 /// Images whose containers work, at once or after a while.
 const GOOD: [&str; 3] = ["v1", "v2", "slow"];
-/// The same, and those whose containers end soon after their start, or run for a few seconds each time.
+/// The same, and one whose containers end before they are ready.
+const READY_OR_NEVER: [&str; 4] = ["v1", "v2", "slow", "crashes"];
+/// The same, and one whose containers are ready for a few seconds each time.
 const ALL: [&str; 5] = ["v1", "v2", "slow", "crashes", "flaps"];
 
 /// How many rollouts there are before the last, which is to images that work.
@@ -20,8 +22,9 @@ const ROLLOUT_MAX: Duration = Duration::from_mins(1);
 const FAULTS_APART: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
 /// How long a member or a node is away: less than what makes others take its pods for lost.
 const AWAY_MAX: Duration = Duration::from_secs(8);
-/// How long pods have to be ready before they count as available, in seconds: longer than a container that flaps ever runs.
-pub(super) const MIN_READY: u64 = 10;
+/// How long pods have to be ready before they count as available, in seconds, where containers flap. A container that flaps ends 16 seconds
+/// earlier at least, because members that fail may refuse a node's report of it for so long.
+pub(super) const MIN_READY: u64 = 20;
 
 impl Run<'_> {
     /// Rolls every Deployment several times, and at last to what works.
@@ -32,14 +35,17 @@ impl Run<'_> {
             // How long a pod is ready is a matter of two clocks.
             self.c.set_clock(member, Duration::ZERO);
         }
+        let min_ready = self.plan.min_ready;
+        // Without a minimum a container that flaps is available each time that it runs, and takes copies that work with it.
+        let images = if min_ready == 0 { &READY_OR_NEVER[..] } else { &ALL[..] };
         for object in &objects {
-            self.c.apply(&format!("{object} minReadySeconds={MIN_READY}"));
+            self.c.apply(&format!("{object} minReadySeconds={min_ready}"));
         }
         self.c.run_until_converged();
         self.c.begin_promises();
         for _ in 0..ROLLOUTS {
             for object in &objects {
-                let image = self.pick(&ALL);
+                let image = self.pick(images);
                 self.c.apply(&format!("{object} image={image}"));
             }
             self.c.count(Class::Rollouts);

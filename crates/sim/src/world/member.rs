@@ -281,6 +281,7 @@ impl World {
                 let outcome = match settled {
                     Settled::Applied(outcome) => Proposed::Settled(outcome),
                     Settled::NotLeader => return self.not_led(from),
+                    Settled::Busy => Proposed::Unsettled(unavailable("too many changes wait for the log; try again")),
                     Settled::Unknown => Proposed::Unsettled(timed_out()),
                 };
                 self.settled(from, outcome);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_engine::PeerMessage;
+use coracle_node::runtime::RuntimeEvent;
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View, Write};
 
 use super::{Event, World};
@@ -42,6 +43,16 @@ impl World {
         let bytes = PeerMessage::Forward { term, boot, transactions: transactions.collect() }.encode();
         if to != from {
             self.schedule(Duration::ZERO, Event::Peer { from, to, bytes });
+        }
+    }
+
+    /// What a runtime tells of a container that started just now, whatever that does.
+    pub(super) fn listens_too_early(&self, event: &RuntimeEvent) -> Option<RuntimeEvent> {
+        match event {
+            RuntimeEvent::ContainerStarted { id, result: Ok(()) } if self.is_wrong(Mutation::ReadyAtOnce) => {
+                Some(RuntimeEvent::Listening { id: id.clone() })
+            }
+            _ => None,
         }
     }
 

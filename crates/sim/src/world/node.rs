@@ -312,10 +312,14 @@ impl World {
         let started = matches!(event, RuntimeEvent::ContainerStarted { result: Ok(()), .. });
         self.totals.add(crate::Class::Containers, u64::from(started));
         self.timelines.runtime(self.now.mono, node, &event);
-        if let Err(broken) = self.invariants.runtime(node, &event) {
+        if let Err(broken) = self.invariants.runtime(self.now, node, &event, &self.seen) {
             panic!("{broken}");
         }
+        let too_early = self.listens_too_early(&event);
         self.step_node(node, Input::Runtime(event));
+        if let Some(event) = too_early {
+            self.step_node(node, Input::Runtime(event));
+        }
     }
 
     pub(super) fn keep_checkpoint(&mut self, node: &str, power: u64, bytes: Vec<u8>) {

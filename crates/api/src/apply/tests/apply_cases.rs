@@ -154,7 +154,9 @@ fn a_null_takes_a_value_away_and_says_nothing_of_what_merges() {
     config["spec"]["replicas"] = Value::Null;
     config["metadata"]["labels"] = Value::Null;
     let applied = kind.apply(Some(&live), &config, "m1").unwrap();
-    assert!(applied["spec"]["replicas"].is_null());
+    // The decoder behind it leaves the field out, and the defaults give it a value again.
+    assert_eq!(applied["spec"].get("replicas"), Some(&Value::Null), "the merged value has the null itself");
+    assert!(record(&applied)[0].contains(r#""f:replicas":{}"#), "a null is owned as a value is");
     assert_eq!(applied["metadata"].get("labels"), None, "the label itself was given up");
     let kept = kind.force(Some(&live), &config, "m2").unwrap();
     assert_eq!(kept["metadata"]["labels"], json!({"a": "b"}), "it was never this one's to give up");

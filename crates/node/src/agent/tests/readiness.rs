@@ -43,6 +43,26 @@ fn a_container_that_crashes_at_once_is_never_ready() {
 }
 
 #[test]
+fn a_pod_is_ready_since_its_last_start_even_if_nobody_heard_of_the_moment_without_it() {
+    let mut h = Harness::new();
+    h.script("img", Script { ready_after: Duration::ZERO, ..Script::exits(secs(5), 1) });
+    h.apply(pod("web"));
+    let since = |h: &Harness| {
+        let conditions = h.status("web")["conditions"].as_array().cloned().unwrap_or_default();
+        let ready = conditions.into_iter().find(|condition| condition["type"] == "Ready").unwrap();
+        (ready["status"].clone(), ready["lastTransitionTime"].clone())
+    };
+    h.advance(secs(4));
+    assert_eq!(since(&h), (json!("True"), json!("2026-11-22T10:00:00Z")));
+    h.advance(secs(2));
+    assert_eq!(h.starts(), 2);
+    assert_eq!(since(&h), (json!("True"), json!("2026-11-22T10:00:05Z")));
+    h.restart_agent();
+    h.advance(secs(2));
+    assert_eq!(since(&h), (json!("True"), json!("2026-11-22T10:00:05Z")), "a new agent changes nothing of it");
+}
+
+#[test]
 fn a_hook_and_a_startup_probe_count_as_running() {
     let mut h = Harness::new();
     h.script("img", blind());

@@ -76,3 +76,38 @@ fn a_follower_whose_process_stood_still_hears_the_leader_before_it_doubts_it() {
     }
     assert_eq!(group.members[&leader].term(), term);
 }
+
+#[test]
+fn a_leader_whose_disk_hangs_is_replaced_and_catches_up_when_it_answers_again() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    group.pass(10);
+    let old = group.leader().unwrap();
+    group.stuck = Some(old);
+    group.propose(1, "a");
+    group.pass(200);
+    assert_eq!(group.leader(), Some(old), "a slow disk is no reason yet");
+    group.run_until(|group| group.leader().is_some_and(|leader| leader != old));
+    group.propose(2, "b");
+    let others = [1, 2, 3].map(MemberId).into_iter().filter(|id| *id != old);
+    for other in others {
+        group.run_until(|group| group.applied(other) == ["a", "b"]);
+    }
+    assert!(group.applied(old).is_empty(), "nothing that is not durable here");
+    group.stuck = None;
+    let owed = group.owed.take().unwrap();
+    group.step(old, Input::Persisted(owed));
+    group.run_until(|group| group.applied(old) == ["a", "b"]);
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_keeps_its_lead_where_nobody_could_decide_without_it() {
+    let mut group = Group::new(2);
+    group.run_until(|group| group.leader().is_some());
+    group.pass(10);
+    let leader = group.leader().unwrap();
+    group.stuck = Some(leader);
+    group.propose(1, "a");
+    group.pass(1_000);
+    assert_eq!(group.leader(), Some(leader), "reads need no disk");
+}

@@ -1,0 +1,76 @@
+//! Who is meant by "the user" under `sudo`: the one who called it, and who goes on with plain commands. The cluster and its data are root's.
+
+use std::path::PathBuf;
+
+/// What `sudo` opens a session of root's with. There the user is root, until the session ends.
+#[cfg(unix)]
+const SESSIONS: [&str; 9] = ["sh", "ash", "bash", "dash", "fish", "ksh", "su", "tcsh", "zsh"];
+
+/// The home of the user whose kubeconfig it is.
+pub(crate) fn home() -> Option<PathBuf> {
+    #[cfg(unix)]
+    if let Some(user) = caller() {
+        return home_of(user);
+    }
+    dirs::home_dir()
+}
+
+/// Root's home, where this process is root for somebody else: `sudo` may leave that user's `HOME` as it is, and data of root's in there would
+/// be in the user's way.
+#[cfg(unix)]
+pub(crate) fn home_of_root() -> Option<PathBuf> {
+    caller().and_then(|_| home_of(0))
+}
+
+#[cfg(not(unix))]
+pub(crate) fn home_of_root() -> Option<PathBuf> {
+    None
+}
+
+/// The user who had `sudo` run this command.
+#[cfg(unix)]
+fn caller() -> Option<u32> {
+    caller_in(rustix::process::geteuid().as_raw(), |name| std::env::var(name).ok())
+}
+
+#[cfg(unix)]
+fn caller_in(own: u32, variable: impl Fn(&str) -> Option<String>) -> Option<u32> {
+    let caller = variable("SUDO_UID")?.parse().ok().filter(|caller| own == 0 && *caller != 0)?;
+    let command = variable("SUDO_COMMAND").unwrap_or_default();
+    // With arguments it is a script, or one command.
+    let program = command.rsplit('/').next().filter(|_| !command.contains(' ')).unwrap_or_default();
+    (!SESSIONS.contains(&program)).then_some(caller)
+}
+
+/// A user's home, as the system knows it.
+#[cfg(unix)]
+fn home_of(user: u32) -> Option<PathBuf> {
+    nix::unistd::User::from_uid(nix::unistd::Uid::from_raw(user)).ok().flatten().map(|user| user.dir)
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    fn caller_of(own: u32, user: &'static str, command: &'static str) -> Option<u32> {
+        caller_in(own, |name| match name {
+            "SUDO_UID" => Some(user.into()),
+            "SUDO_COMMAND" => Some(command.into()),
+            _ => None,
+        })
+    }
+
+    #[test]
+    fn who_called_sudo_is_the_user_unless_root_has_a_session() {
+        assert_eq!(caller_of(0, "1000", "/usr/local/bin/coracle up --data-dir /srv/bash"), Some(1000));
+        assert_eq!(caller_of(0, "1000", "/usr/bin/bash"), None, "sudo -i and sudo -s");
+        assert_eq!(caller_of(0, "0", "/usr/local/bin/coracle up"), None);
+        assert_eq!(caller_of(1001, "1000", "/usr/local/bin/coracle up"), None, "sudo -u somebody");
+        assert_eq!(caller_in(0, |_| None), None);
+    }
+
+    #[test]
+    fn the_system_knows_the_home_of_root() {
+        assert!(home_of(0).is_some_and(|home| home.is_absolute()));
+    }
+}

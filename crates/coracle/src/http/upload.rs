@@ -1,0 +1,90 @@
+//! Images that clients send: WebAssembly, which is taken in as a whole, and archives of containers' images, which pass through to Docker.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream};
+use bytes::Bytes;
+use coracle_api::{Reason, Status};
+use futures_util::{Stream, StreamExt as _, stream};
+
+use super::read_body;
+use crate::images::{ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive};
+use crate::process::Process;
+
+/// Takes an image in under a name.
+pub(super) async fn image(process: &Arc<Process>, name: String, body: Body) -> Result<ImageRecord, Status> {
+    let stall = process.access.requests.limits().stall;
+    let (head, rest) = begin(body, stall).await?;
+    let is_archive = is_archive(&head);
+    let whole = stream::iter([Ok(head)]).chain(rest);
+    if is_archive {
+        return process.images.load(&name, bounded(whole, stall, ARCHIVE_BYTES_MAX)).await;
+    }
+    let bytes = read_body(process, Body::from_stream(whole), IMAGE_BYTES_MAX).await?;
+    let process = Arc::clone(process);
+    let imported = tokio::task::spawn_blocking(move || process.images.import(&name, &bytes)).await;
+    imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))?
+}
+
+/// The beginning of a body, by which its kind is known, and what follows.
+async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
+    let (mut pieces, mut head) = (body.into_data_stream(), Vec::new());
+    while head.len() < ARCHIVE_HEAD_BYTES {
+        let late = |_| Status::failure(408, Some(Reason::Timeout), "the body of the request did not come in time");
+        match tokio::time::timeout(stall, pieces.next()).await.map_err(late)? {
+            None => break,
+            Some(Ok(piece)) => head.extend_from_slice(&piece),
+            Some(Err(error)) => {
+                return Err(Status::bad_request(format!("the body of the request cannot be read: {error}")));
+            }
+        }
+    }
+    Ok((head.into(), pieces))
+}
+
+/// A body that breaks off where its client stalls or sends more than this: an archive that is not whole is not taken in.
+fn bounded(
+    pieces: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
+    stall: Duration,
+    most: u64,
+) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+    stream::unfold((Box::pin(pieces), 0_u64), move |(mut pieces, sent)| async move {
+        let piece = match tokio::time::timeout(stall, pieces.next()).await {
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the archive did not come in time")),
+            Ok(next) => next?.map_err(io::Error::other),
+        };
+        let sent = sent + piece.as_ref().map_or(0, |piece| piece.len() as u64);
+        let too_large = || io::Error::new(io::ErrorKind::FileTooLarge, format!("the archive has over {most} bytes"));
+        Some((if sent > most { Err(too_large()) } else { piece }, (pieces, sent)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Cluster;
+
+    #[tokio::test]
+    async fn an_archive_is_no_webassembly_and_is_refused_where_no_engine_takes_it() {
+        let cluster = Cluster::builder().nodes(0).start().await.unwrap();
+        let refused = image(&cluster.process(), "web".into(), Body::from(vec![0x1f, 0x8b, 8, 0])).await.unwrap_err();
+        assert!(refused.code == 400 && refused.message.contains("Docker Engine"), "{refused:?}");
+        cluster.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_archive_breaks_off_where_its_client_stalls_or_sends_too_much() {
+        let piece = || Ok(Bytes::from_static(b"1234"));
+        let stall = Duration::from_secs(1);
+        let all: Vec<_> = bounded(stream::iter([piece(), piece()]), stall, 8).collect().await;
+        assert!(all.len() == 2 && all.iter().all(Result::is_ok));
+        let mut stalls = Box::pin(bounded(stream::iter([piece()]).chain(stream::pending()), stall, 8));
+        assert!(stalls.next().await.unwrap().is_ok());
+        assert_eq!(stalls.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let mut large = Box::pin(bounded(stream::iter([piece(), piece(), piece()]), stall, 11));
+        assert!(large.next().await.unwrap().is_ok() && large.next().await.unwrap().is_ok());
+        assert_eq!(large.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+    }
+}

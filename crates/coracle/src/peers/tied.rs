@@ -1,0 +1,83 @@
+//! A bulk connection that is tied to its member's place in the list: once the member is removed nothing more goes through, whatever became of
+//! the connection meanwhile, such as a session with a container or a stream to a pod.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use coracle_raft::MemberId;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::roster::Roster;
+
+type Removal = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The connection.
+pub(super) struct Tied<S> {
+    stream: S,
+    /// The member's removal; once for each direction, because two tasks may wait for it.
+    while_reading: Removal,
+    while_writing: Removal,
+    removed: bool,
+}
+
+impl<S> Tied<S> {
+    /// A connection to or from a member.
+    pub(super) fn new(stream: S, member: MemberId, roster: &Arc<Roster>) -> Self {
+        let removal = || -> Removal {
+            let roster = Arc::clone(roster);
+            Box::pin(async move { roster.until(|roster| !roster.belongs(member)).await })
+        };
+        Self { stream, while_reading: removal(), while_writing: removal(), removed: false }
+    }
+
+    fn check(&mut self, removal: fn(&mut Self) -> &mut Removal, cx: &mut Context<'_>) -> io::Result<()> {
+        if !self.removed && removal(self).as_mut().poll(cx).is_ready() {
+            self.removed = true;
+        }
+        if self.removed {
+            let why = "the member was removed from the cluster";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        }
+        Ok(())
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Tied<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        this.check(|this| &mut this.while_reading, cx)?;
+        Pin::new(&mut this.stream).poll_read(cx, bytes)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Tied<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.check(|this| &mut this.while_writing, cx)?;
+        Pin::new(&mut this.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.check(|this| &mut this.while_writing, cx)?;
+        Pin::new(&mut this.stream).poll_write_vectored(cx, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

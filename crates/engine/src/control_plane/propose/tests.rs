@@ -1,0 +1,101 @@
+//! What waits for a disk that does not answer, on a member that is alone.
+
+use coracle_api::resources::CONFIG_MAPS;
+use coracle_api::{Attributes, ObjectKey, Response, canonical_json};
+use coracle_raft::{Config, PersistId};
+use coracle_store::{StoreOptions, Write};
+use serde_json::json;
+
+use super::*;
+use crate::{AutopilotOptions, ControlPlaneOptions, FEATURE_LEVEL, Input, SNAPSHOT_AFTER_BYTES};
+
+struct Alone {
+    plane: ControlPlane,
+    now: Now,
+    /// Whether the disk does not answer, and what it owes.
+    hangs: bool,
+    owed: Option<PersistId>,
+    settled: BTreeMap<u64, Settled>,
+}
+
+impl Alone {
+    fn new() -> Self {
+        let options = ControlPlaneOptions {
+            raft: Config::single(MemberId(1)),
+            server: std::sync::Arc::default(),
+            store: StoreOptions::default(),
+            controllers: |_, _| Vec::new(),
+            seed: 1,
+            autopilot: AutopilotOptions::default(),
+            snapshot_after: SNAPSHOT_AFTER_BYTES,
+            feature_level: FEATURE_LEVEL,
+        };
+        let now = Now::default();
+        let plane = ControlPlane::new(now, options, None);
+        let mut alone = Self { plane, now, hangs: false, owed: None, settled: BTreeMap::new() };
+        while !alone.plane.is_leading() {
+            alone.wake();
+        }
+        alone
+    }
+
+    /// Lets time pass until the plane is to be woken.
+    fn wake(&mut self) {
+        let due = self.plane.next_wakeup().expect("something is due");
+        self.now = self.now.after(due.saturating_since(self.now.mono));
+        self.step(Input::Tick);
+    }
+
+    /// Writes an object of a mebibyte.
+    fn write(&mut self, number: u64) {
+        let name = number.to_string();
+        let body = json!({"metadata": {"name": name}, "data": {"a": "b".repeat(1 << 20)}});
+        let key = ObjectKey::new(CONFIG_MAPS, "default", &name);
+        let put = Write::Put { key, body: canonical_json(&body).into(), attributes: Attributes::new() };
+        self.step(Input::Submit(ProposalId(number), Transaction { writes: vec![put], ..Transaction::default() }));
+    }
+
+    fn step(&mut self, input: Input) {
+        let mut inputs = vec![input];
+        while let Some(input) = inputs.pop() {
+            for output in self.plane.step(self.now, input) {
+                match output {
+                    Output::Persist(id, _) if self.hangs => self.owed = Some(id),
+                    Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
+                    Output::Settled(id, settled) => drop(self.settled.insert(id.0, settled)),
+                    Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// How many were told to come again later.
+    fn refused(&self) -> usize {
+        self.settled.values().filter(|settled| **settled == Settled::Busy).count()
+    }
+}
+
+#[test]
+fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs() {
+    let mut alone = Alone::new();
+    alone.hangs = true;
+    (0..100).for_each(|number| alone.write(number));
+    let waiting = PENDING_BYTES_MAX >> 20;
+    assert_eq!(alone.refused(), 100 - BATCHES_IN_FLIGHT_MAX - waiting, "the others would take too much memory");
+    let before = alone.now.mono;
+    // What the disk has been given may still come about.
+    while alone.refused() < 100 - BATCHES_IN_FLIGHT_MAX {
+        alone.wake();
+        assert!(alone.now.mono.saturating_since(before) < Duration::from_secs(10), "sooner than clients give up");
+    }
+    alone.write(100);
+    assert_eq!(alone.settled[&100], Settled::Busy);
+    alone.hangs = false;
+    let owed = alone.owed.take().expect("the disk was given something");
+    alone.step(Input::Persisted(owed));
+    alone.write(101);
+    for number in [0, 1, 101] {
+        assert!(matches!(alone.settled[&number], Settled::Applied(Ok(_))), "{number}");
+    }
+}

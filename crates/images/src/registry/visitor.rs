@@ -1,0 +1,87 @@
+//! A user at a registry, who shows it what it wants to see whenever it asks for that.
+//!
+//! Most registries say at `/v2/` what they want, where their client asks first. Others leave that open to everybody and refuse a manifest or
+//! a blob. Every refusal is therefore answered.
+
+use coracle_node::runtime::Login;
+use oci_client::errors::OciDistributionError;
+use oci_client::secrets::RegistryAuth;
+use oci_client::token_cache::{RegistryToken, RegistryTokenType};
+use oci_client::{Client, Reference, RegistryOperation};
+use reqwest::Url;
+
+use super::error::Failure;
+use super::token::{Wanted, broken, root, scope};
+use super::{Endpoint, Registries};
+
+/// One user at one place, for one image.
+pub(super) struct Visitor<'a> {
+    registries: &'a Registries,
+    endpoint: Endpoint,
+    pub(super) client: Client,
+    pub(super) image: Reference,
+    /// As the client asks at first.
+    pub(super) known_as: RegistryAuth,
+    user: RegistryAuth,
+}
+
+impl Registries {
+    /// Sends a user to the place of an image.
+    pub(super) async fn visitor(
+        &self,
+        endpoint: &Endpoint,
+        image: &Reference,
+        user: RegistryAuth,
+    ) -> Result<Visitor<'_>, Failure> {
+        Ok(Visitor {
+            registries: self,
+            endpoint: endpoint.clone(),
+            client: self.client(endpoint).map_err(Failure::Broken)?,
+            image: image.clone(),
+            known_as: self.admit(endpoint, image, "pull", user.clone()).await?,
+            user,
+        })
+    }
+}
+
+impl Visitor<'_> {
+    /// Asks something, and once more after the registry was shown what it wants to see for that.
+    pub(super) async fn ask<T, Asking>(&self, question: impl Fn() -> Asking) -> Result<T, Failure>
+    where
+        Asking: Future<Output = Result<T, OciDistributionError>>,
+    {
+        let refused = match question().await {
+            Err(OciDistributionError::UnauthorizedError { url }) => url,
+            answered => return answered.map_err(|error| Failure::of(&error)),
+        };
+        let answered = if self.show(&refused).await? {
+            question().await
+        } else {
+            Err(OciDistributionError::UnauthorizedError { url: refused })
+        };
+        answered.map_err(|error| Failure::of(&error))
+    }
+
+    /// Shows the registry what it wants to see for a request that it refused; false when the user does not have it.
+    async fn show(&self, refused: &str) -> Result<bool, Failure> {
+        let client = self.registries.http_client(&self.endpoint)?;
+        let answer = client.get(refused).send().await.map_err(broken)?;
+        // A registry may lead to a store elsewhere, which the user's password is not for.
+        let own = Url::parse(&root(&self.endpoint, &self.image)).map_err(|error| Failure::Broken(error.to_string()))?;
+        if answer.url().origin() != own.origin() {
+            return Ok(false);
+        }
+        let shown = match (Wanted::of(answer.headers()), &self.user) {
+            (Some(Wanted::Token(realm)), user) => {
+                let token = realm.token(&client, &self.endpoint, user, scope(&self.image, "pull")).await?;
+                RegistryTokenType::Bearer(RegistryToken::Token { token })
+            }
+            (Some(Wanted::Password), RegistryAuth::Basic(name, password)) if name != Login::TOKEN_USER => {
+                RegistryTokenType::Basic(name.clone(), password.clone())
+            }
+            _ => return Ok(false),
+        };
+        self.client.tokens.insert(&self.image, RegistryOperation::Pull, shown).await;
+        Ok(true)
+    }
+}

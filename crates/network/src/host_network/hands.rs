@@ -1,0 +1,463 @@
+//! Who changes the host's network: this process, where it may, or a helper that may and that this process asks.
+//!
+//! The same code does the work in both cases ([`Work`]). A helper reads orders from its input and answers each on its output. It ends with
+//! its input, and then takes away what it has made: so nothing is left behind a process that was killed.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::io;
+use std::net::{SocketAddr, SocketAddrV4};
+use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use coracle_node::runtime::ByteStream;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+    BufStream,
+};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::compat::FuturesAsyncReadCompatExt as _;
+
+use super::tracking::Tracking;
+use super::{lock, tools};
+use crate::Range;
+
+/// How long a helper may take until it says what it is, and until it has ended.
+const START_WAIT: Duration = Duration::from_secs(20);
+const END_WAIT: Duration = Duration::from_secs(5);
+/// How long an order may take: a table with many policies takes the kernel a while.
+const ORDER_WAIT: Duration = Duration::from_mins(1);
+/// When a helper that hears nothing ends: an Engine that was started again may keep the input of a helper whose process is gone.
+const SILENCE_MAX: Duration = Duration::from_mins(1);
+/// How many orders wait.
+const ORDERS_MAX: usize = 64;
+/// The longest order or answer: tables of many policies are long.
+const MESSAGE_MAX: u64 = 64 << 20;
+/// How often, and how far apart, a helper looks whether the process that gave its orders has ended: two seconds in all.
+const LOCK_TRIES: u32 = 20;
+const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What is to be done with the host's network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Order {
+    /// Replace the table by this text.
+    Apply(String),
+    /// Give the table as the kernel has it.
+    List,
+    /// Remove the table.
+    Remove,
+    /// Lead a range to this host.
+    Lead(Range),
+    /// Lead it no more.
+    Leave(Range),
+    /// Say whom a client meant whose datagram was redirected.
+    Meant { client: SocketAddrV4, redirected_to: SocketAddrV4 },
+}
+
+/// Carries out orders.
+#[derive(Debug, Default)]
+struct Work {
+    tracking: Mutex<Option<Tracking>>,
+}
+
+impl Work {
+    async fn carry_out(&self, order: Order) -> io::Result<String> {
+        let nothing = |()| String::new();
+        match order {
+            Order::Apply(rules) => tools::apply(&rules).await.map(nothing),
+            Order::List => tools::listed().await,
+            Order::Remove => tools::remove().await.map(nothing),
+            Order::Lead(range) => tools::add_route(range).await.map(nothing),
+            Order::Leave(range) => tools::remove_route(range).await.map(nothing),
+            Order::Meant { client, redirected_to } => self.meant_by(client, redirected_to).map(|to| to.to_string()),
+        }
+    }
+
+    fn meant_by(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
+        let mut tracking = self.tracking.lock().unwrap_or_else(PoisonError::into_inner);
+        if tracking.is_none() {
+            *tracking = Some(Tracking::open()?);
+        }
+        let asked = tracking.as_ref().map(|tracking| tracking.meant_by(client, redirected_to));
+        asked.unwrap_or_else(|| Err(io::ErrorKind::NotConnected.into()))
+    }
+}
+
+/// A helper that is being started, or why there is none.
+pub type Starting = Pin<Box<dyn Future<Output = Result<ByteStream, String>> + Send>>;
+
+/// Starts helpers: processes in the host's network that may change it, and call [`help`].
+pub trait Helpers: Debug + Send + Sync {
+    /// Starts one, and gives its input and output. It ends when its input is closed; the end of its output says that it is gone.
+    fn start(&self) -> Starting;
+}
+
+/// Who changes the host's network for the members of this process.
+#[derive(Debug)]
+pub struct Hands {
+    /// This process may do it itself.
+    own: bool,
+    work: Work,
+    helpers: Option<Box<dyn Helpers>>,
+    helper: tokio::sync::Mutex<Option<Helper>>,
+    /// Why there is no helper, as far as one was asked for.
+    missing: Mutex<Option<String>>,
+}
+
+impl Hands {
+    /// This process' own, or a helper's where the process may not change the network.
+    pub fn new(helpers: Option<Box<dyn Helpers>>) -> Self {
+        let own = tools::is_privileged();
+        let missing = Mutex::new((!own).then(no_privilege));
+        Self { own, work: Work::default(), helpers, helper: tokio::sync::Mutex::default(), missing }
+    }
+
+    /// Why nobody can change the host's network for this process, as a sentence; `None` where somebody can.
+    pub fn missing(&self) -> Option<String> {
+        self.missing.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Has somebody there who can change the network: starts a helper where it takes one and none runs.
+    ///
+    /// # Errors
+    ///
+    /// Why nobody can, as a sentence.
+    pub async fn ready(&self) -> Result<(), String> {
+        let (false, Some(helpers)) = (self.own, &self.helpers) else {
+            return self.missing().map_or(Ok(()), Err);
+        };
+        let mut helper = self.helper.lock().await;
+        if helper.as_ref().is_some_and(|helper| !helper.orders.is_closed()) {
+            return Ok(());
+        }
+        let started = Helper::start(&**helpers).await;
+        let started = started.map_err(|why| format!("{}, and Docker Engine runs no helper: {why}", no_privilege()));
+        *self.missing.lock().unwrap_or_else(PoisonError::into_inner) = started.as_ref().err().cloned();
+        *helper = Some(started?);
+        Ok(())
+    }
+
+    /// Lets the helper go, and waits until it is gone.
+    pub(super) async fn rest(&self) {
+        if let Some(Helper { orders, ended }) = self.helper.lock().await.take() {
+            drop(orders);
+            let _ = timeout(END_WAIT, ended).await;
+        }
+    }
+
+    /// Has an order carried out.
+    pub(super) async fn carry_out(&self, order: Order) -> io::Result<String> {
+        if self.own {
+            return self.work.carry_out(order).await;
+        }
+        let gone = || io::Error::other("the helper that changes the host's network has ended");
+        let orders = self.helper.lock().await.as_ref().map(|helper| helper.orders.clone()).ok_or_else(gone)?;
+        let (answer, answered) = oneshot::channel();
+        orders.send((order, answer)).await.map_err(|_| gone())?;
+        answered.await.map_err(|_| gone())?.map_err(io::Error::other)
+    }
+
+    /// Whom a client meant whose datagram was redirected.
+    pub(super) async fn meant_by(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
+        if self.own {
+            return self.work.meant_by(client, redirected_to);
+        }
+        let answer = self.carry_out(Order::Meant { client, redirected_to }).await?;
+        answer.parse().map_err(io::Error::other)
+    }
+}
+
+fn no_privilege() -> String {
+    "it takes root (CAP_NET_ADMIN) to lead containers and this machine to Services and pods by their addresses".into()
+}
+
+/// An order, and who waits for its answer.
+type Asked = (Order, oneshot::Sender<Result<String, String>>);
+
+/// A helper that runs.
+#[derive(Debug)]
+struct Helper {
+    orders: mpsc::Sender<Asked>,
+    ended: JoinHandle<()>,
+}
+
+impl Helper {
+    async fn start(helpers: &dyn Helpers) -> Result<Self, String> {
+        let starting = async {
+            let mut stream = BufStream::new(helpers.start().await?.compat());
+            let place: Option<Place> = receive(&mut stream).await.map_err(|error| error.to_string())?;
+            place.ok_or("it ended at once")?.check(&Place::here())?;
+            Ok::<_, String>(stream)
+        };
+        let late = |_| format!("it was not there after {} seconds", START_WAIT.as_secs());
+        let stream = timeout(START_WAIT, starting).await.map_err(late)??;
+        let (orders, asked) = mpsc::channel(ORDERS_MAX);
+        Ok(Self { orders, ended: tokio::spawn(ask(stream, asked)) })
+    }
+}
+
+/// Hands orders to a helper, one after the other, until nobody has any more or the helper has ended.
+async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc::Receiver<Asked>) {
+    loop {
+        let next = tokio::select! {
+            next = asked.recv() => next,
+            // Unasked it says nothing: it has ended.
+            _ = stream.fill_buf() => return,
+        };
+        let Some((order, answer)) = next else { break };
+        let exchange = async {
+            send(&mut stream, &order).await?;
+            receive::<Result<String, String>>(&mut stream).await
+        };
+        // After an answer that did not come in time the next one would be another order's.
+        match timeout(ORDER_WAIT, exchange).await {
+            Ok(Ok(Some(result))) => drop(answer.send(result)),
+            Ok(Ok(None)) => return,
+            Ok(Err(error)) => return tracing::debug!(%error, "the way to the host network's helper broke"),
+            Err(_) => return tracing::warn!("the host network's helper does not answer"),
+        }
+    }
+    if stream.shutdown().await.is_ok() {
+        // Nothing more is said: this is its end.
+        let _ = receive::<Place>(&mut stream).await;
+    }
+}
+
+/// Where a process is, and what it may do there: the first that a helper says.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Place {
+    /// The boot of the kernel.
+    boot: String,
+    /// The network namespace.
+    network: String,
+    privileged: bool,
+}
+
+impl Place {
+    fn here() -> Self {
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
+        let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default().to_string_lossy().into_owned();
+        Self { boot, network, privileged: tools::is_privileged() }
+    }
+
+    /// Whether a helper can do anything for a process at `other`.
+    fn check(&self, other: &Self) -> Result<(), String> {
+        if (&self.boot, &self.network) != (&other.boot, &other.network) {
+            return Err("the Engine's network is not this process' own: it is rootless, or on another machine".into());
+        }
+        if self.privileged { Ok(()) } else { Err("the Engine gives it no privileges: it is rootless".into()) }
+    }
+}
+
+/// What a helper does: it carries out orders until its input ends, until it is asked to end, or until it has heard nothing for a minute.
+///
+/// # Errors
+///
+/// When its input has something else than orders, or nobody reads its output.
+pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + Unpin) -> io::Result<()> {
+    let mut input = BufReader::new(input);
+    let mut terminated = signal(SignalKind::terminate())?;
+    send(&mut output, &Place::here()).await?;
+    let (work, mut made) = (Work::default(), Made::default());
+    let ended = loop {
+        let order = tokio::select! {
+            received = timeout(SILENCE_MAX, receive(&mut input)) => received.unwrap_or(Ok(None)),
+            _ = terminated.recv() => {
+                // The Engine stops, and the process that gave the orders may stop before there is another helper. If it goes on, its next
+                // helper puts everything back.
+                made.take_away(&work).await;
+                return Ok(());
+            }
+        };
+        let order = match order {
+            Ok(Some(order)) => order,
+            Ok(None) => break Ok(()),
+            Err(error) => break Err(error),
+        };
+        made.follow(&order);
+        let answer = work.carry_out(order).await.map_err(|error| error.to_string());
+        if let Err(error) = send(&mut output, &answer).await {
+            break Err(error);
+        }
+    };
+    made.leave(&work).await;
+    ended
+}
+
+/// What is there by a helper's orders.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Made {
+    table: bool,
+    routes: BTreeSet<Range>,
+}
+
+impl Made {
+    /// Remembers what an order makes, whether or not all of it succeeds.
+    fn follow(&mut self, order: &Order) {
+        match order {
+            Order::Apply(_) => self.table = true,
+            Order::Remove => self.table = false,
+            Order::Lead(range) => _ = self.routes.insert(*range),
+            Order::Leave(range) => _ = self.routes.remove(range),
+            Order::List | Order::Meant { .. } => {}
+        }
+    }
+
+    /// Takes it away, unless another process has the host's network by now: then the table is that one's.
+    async fn leave(self, work: &Work) {
+        if self == Self::default() {
+            return;
+        }
+        let mut free = lock();
+        for _ in 0..LOCK_TRIES {
+            if free.is_ok() {
+                break;
+            }
+            tokio::time::sleep(LOCK_INTERVAL).await;
+            free = lock();
+        }
+        if free.is_ok() {
+            self.take_away(work).await;
+        }
+    }
+
+    /// Takes it away, whoever has the host's network.
+    async fn take_away(self, work: &Work) {
+        for order in self.routes.into_iter().map(Order::Leave).chain(self.table.then_some(Order::Remove)) {
+            if let Err(error) = work.carry_out(order).await {
+                tracing::debug!(%error, "something of the host's network stays");
+            }
+        }
+    }
+}
+
+/// Writes a message: JSON on a line.
+async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    to.write_all(&line).await?;
+    to.flush().await
+}
+
+/// Reads a message; `None` at the end.
+async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<T>> {
+    let mut line = Vec::new();
+    from.take(MESSAGE_MAX).read_until(b'\n', &mut line).await?;
+    match line.split_last() {
+        None => Ok(None),
+        Some((b'\n', message)) => Ok(Some(serde_json::from_slice(message)?)),
+        Some(_) => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+    use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+    use super::*;
+
+    /// Starts a helper in a task, which may do no more than this process.
+    #[derive(Debug)]
+    struct InTask;
+
+    impl Helpers for InTask {
+        fn start(&self) -> Starting {
+            let (ours, theirs) = duplex(64);
+            let (input, output) = tokio::io::split(theirs);
+            tokio::spawn(help(input, output));
+            Box::pin(std::future::ready(Ok(Box::pin(ours.compat()) as ByteStream)))
+        }
+    }
+
+    fn unprivileged(helpers: Option<Box<dyn Helpers>>) -> Hands {
+        Hands { own: false, missing: Mutex::new(Some(no_privilege())), ..Hands::new(helpers) }
+    }
+
+    fn place(network: &str, privileged: bool) -> Place {
+        Place { boot: "boot".into(), network: network.into(), privileged }
+    }
+
+    #[test]
+    fn a_helper_is_of_use_where_it_has_the_same_network_and_may_change_it() {
+        let own = place("net:[1]", false);
+        assert_eq!(place("net:[1]", true).check(&own), Ok(()));
+        assert!(place("net:[2]", true).check(&own).unwrap_err().contains("not this process' own"));
+        assert!(place("net:[1]", false).check(&own).unwrap_err().contains("no privileges"));
+    }
+
+    #[tokio::test]
+    async fn without_root_and_without_helpers_the_reason_is_said() {
+        let hands = unprivileged(None);
+        assert_eq!(hands.ready().await, Err(no_privilege()));
+        assert_eq!(hands.missing(), Some(no_privilege()));
+        let error = hands.carry_out(Order::List).await.unwrap_err();
+        assert!(error.to_string().contains("has ended"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_helper_answers_each_order_until_it_is_let_go() {
+        let (ours, theirs) = duplex(64);
+        let (input, output) = tokio::io::split(theirs);
+        let helping = tokio::spawn(help(input, output));
+        let mut stream = BufStream::new(ours);
+        assert_eq!(receive::<Place>(&mut stream).await.unwrap(), Some(Place::here()));
+        let (orders, asked) = mpsc::channel(1);
+        let asking = tokio::spawn(ask(stream, asked));
+        let (client, redirected_to) = ("192.0.2.1:1".parse().unwrap(), "192.0.2.2:2".parse().unwrap());
+        for _ in 0..2 {
+            let (answer, answered) = oneshot::channel();
+            orders.send((Order::Meant { client, redirected_to }, answer)).await.unwrap();
+            assert!(answered.await.unwrap().is_err(), "nobody redirected such a datagram");
+        }
+        drop(orders);
+        asking.await.unwrap();
+        helping.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_helper_is_started_once_and_again_after_its_end() {
+        let hands = unprivileged(Some(Box::new(InTask)));
+        let ready = hands.ready().await;
+        if !tools::is_privileged() {
+            assert!(ready.unwrap_err().contains("no privileges"));
+            return;
+        }
+        assert_eq!((ready, hands.missing()), (Ok(()), None));
+        let orders = hands.helper.lock().await.as_ref().unwrap().orders.clone();
+        hands.ready().await.unwrap();
+        assert!(hands.helper.lock().await.as_ref().unwrap().orders.same_channel(&orders));
+        drop(orders);
+        hands.rest().await;
+        assert!(hands.helper.lock().await.is_none());
+        hands.ready().await.unwrap();
+        assert!(hands.helper.lock().await.is_some());
+    }
+
+    #[test]
+    fn what_orders_have_made_is_known_until_it_is_taken_away() {
+        let range = Range::parse("10.42.0.0/16").unwrap();
+        let mut made = Made::default();
+        made.follow(&Order::Apply("table".into()));
+        made.follow(&Order::Lead(range));
+        assert_eq!(made, Made { table: true, routes: BTreeSet::from([range]) });
+        made.follow(&Order::Leave(range));
+        made.follow(&Order::Remove);
+        assert_eq!(made, Made::default());
+    }
+
+    #[tokio::test]
+    async fn a_message_that_is_cut_short_is_an_error() {
+        let mut whole = &b"{\"Lead\":{\"network\":\"10.42.0.0\",\"prefix\":16}}\n"[..];
+        let range = Range::parse("10.42.0.0/16").unwrap();
+        assert_eq!(receive(&mut whole).await.unwrap(), Some(Order::Lead(range)));
+        assert_eq!(receive::<Order>(&mut whole).await.unwrap(), None);
+        assert!(receive::<Order>(&mut &b"\"List\""[..]).await.is_err());
+    }
+}

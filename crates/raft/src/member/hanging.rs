@@ -1,0 +1,49 @@
+//! A disk that no longer answers: it fails nothing, it just never ends a write. Heartbeats need no disk, so a leader would keep a lead in
+//! which nothing is committed here any more.
+
+use std::time::Duration;
+
+use coracle_base::{Instant, Now};
+
+use super::{Member, MemberId};
+
+/// How long a disk may take for one write before it counts as hanging: a disk that works takes milliseconds, and a slow one below a second.
+const DISK_WAIT: Duration = Duration::from_secs(3);
+
+impl Member {
+    /// From when on the disk counts as hanging, unless it ends a write before; `None` while it owes nothing.
+    pub fn hangs_from(&self) -> Option<Instant> {
+        self.awaited.map(|(_, since)| since + DISK_WAIT)
+    }
+
+    /// Whether the disk has ended no write for so long that it may never do so.
+    pub fn disk_hangs(&self, now: Now) -> bool {
+        self.hangs_from().is_some_and(|from| from <= now.mono)
+    }
+
+    /// Notes since when the disk owes its next answer.
+    pub(super) fn watch_disk(&mut self, now: Now) {
+        let first = self.persisting.front().map(|(id, _)| *id);
+        if self.awaited.map(|(id, _)| id) != first {
+            self.awaited = first.map(|id| (id, now.mono));
+        }
+    }
+
+    /// A leader whose disk hangs lets another voter lead, if the others can decide without it.
+    pub(super) fn leave_hanging_disk(&mut self, now: Now) {
+        if now.mono.saturating_since(self.next_tick) > self.config.election.1 {
+            // The process stood still: what the disk has answered meanwhile may still be on its way.
+            self.awaited = self.awaited.map(|(id, _)| (id, now.mono));
+        } else if self.is_leader() && self.disk_hangs(now) && self.others_decide() {
+            self.hand_over_lead();
+        }
+    }
+
+    fn others_decide(&self) -> bool {
+        let peers = self.status().peers;
+        let is_there = |voter: &&MemberId| peers.iter().any(|peer| peer.id == **voter && peer.active);
+        let decide = |voters: &[MemberId]| voters.iter().filter(is_there).count() > voters.len() / 2;
+        let membership = self.membership();
+        decide(&membership.voters) && (membership.outgoing.is_empty() || decide(&membership.outgoing))
+    }
+}

@@ -1,0 +1,99 @@
+//! For tests: an Engine that answers what it is told to, and a host that keeps what it hears.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use bollard::Docker;
+use coracle_api::Uid;
+use coracle_node::runtime::{
+    Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
+};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+
+use crate::engine::Engine;
+
+/// What a request is answered with: the status and the body.
+pub(crate) type Answer = (u16, Vec<u8>);
+type Answers = dyn Fn(&str) -> Answer + Send + Sync;
+
+/// An Engine of version 20.10, unless it says otherwise, on a socket of its own.
+pub(crate) struct FakeEngine {
+    pub(crate) socket: PathBuf,
+    asked: Arc<Mutex<Vec<String>>>,
+    _folder: tempfile::TempDir,
+}
+
+impl FakeEngine {
+    /// An Engine that answers requests by their method, path and query, as in `GET /images/web/json`.
+    pub(crate) fn new(answers: impl Fn(&str) -> Answer + Send + Sync + 'static) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("docker.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let asked = Arc::new(Mutex::new(Vec::new()));
+        let (heard, answers): (_, Arc<Answers>) = (Arc::clone(&asked), Arc::new(answers));
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(serve(client, Arc::clone(&heard), Arc::clone(&answers)));
+            }
+        });
+        Self { socket, asked, _folder: folder }
+    }
+
+    pub(crate) async fn client(&self) -> Docker {
+        Engine::new(self.socket.clone()).connect().await.unwrap().0
+    }
+
+    /// The requests so far that begin like this.
+    pub(crate) fn asked(&self, beginning: &str) -> usize {
+        self.asked.lock().unwrap().iter().filter(|request| request.starts_with(beginning)).count()
+    }
+}
+
+async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: Arc<Answers>) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        match client.read_u8().await {
+            Ok(byte) => head.push(byte),
+            Err(_) => return,
+        }
+    }
+    let head = String::from_utf8(head).unwrap();
+    let (method, path) = head.lines().next().unwrap().trim_end_matches(" HTTP/1.1").split_once(' ').unwrap();
+    // `/v1.41/images` is `/images`.
+    let path = path.strip_prefix("/v1.").map_or(path, |rest| &rest[rest.find('/').unwrap()..]);
+    let request = format!("{method} {path}");
+    let (status, body) = match answers(&request) {
+        (404, _) if path == "/version" => (200, br#"{"ApiVersion":"1.41","Version":"20.10.24"}"#.to_vec()),
+        answer => answer,
+    };
+    asked.lock().unwrap().push(request);
+    let head = format!(
+        "HTTP/1.1 {status} Answered\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+        body.len()
+    );
+    let _ = client.write_all(&[head.as_bytes(), &body].concat()).await;
+}
+
+/// A host that keeps what containers write.
+#[derive(Debug, Default)]
+pub(crate) struct FakeHost {
+    /// Standard output, then standard error.
+    pub(crate) logs: Mutex<[String; 2]>,
+}
+
+impl RuntimeHost for FakeHost {
+    fn event(&self, _event: RuntimeEvent) {}
+
+    fn log(&self, _container: &ContainerId, stream: LogStream, bytes: &[u8]) {
+        self.logs.lock().unwrap()[stream as usize].push_str(&String::from_utf8_lossy(bytes));
+    }
+
+    fn connect(&self, _from: &Uid, to: Destination) -> Connecting {
+        Box::pin(std::future::ready(Err(OpenError(format!("no way to {}", to.host)))))
+    }
+
+    fn resolve(&self, _from: &Uid, name: &str) -> Resolving {
+        Box::pin(std::future::ready(Err(OpenError(format!("lookup {name}: no such host")))))
+    }
+}

@@ -1,0 +1,74 @@
+//! The images that this node has fetched from registries, where the Engine does not say where an image came from.
+//!
+//! Without this a pod that a registry refuses would get the image that another pod was let in for.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+/// How many images are remembered; the oldest are forgotten first.
+const IMAGES_MAX: usize = 4_096;
+
+/// Docker's ids of these images, the oldest first.
+#[derive(Debug)]
+pub(crate) struct Fetched {
+    file: PathBuf,
+    ids: Mutex<VecDeque<String>>,
+}
+
+impl Fetched {
+    /// Those that a folder has the list of.
+    pub(crate) fn read(folder: &Path) -> Self {
+        let file = folder.join("fetched-images");
+        let ids = fs::read_to_string(&file).unwrap_or_default().lines().map(str::to_owned).collect();
+        Self { file, ids: Mutex::new(ids) }
+    }
+
+    pub(super) fn has(&self, id: &str) -> bool {
+        self.ids.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|known| known == id)
+    }
+
+    pub(super) fn add(&self, id: &str) {
+        let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        if ids.iter().any(|known| known == id) {
+            return;
+        }
+        ids.push_back(id.to_owned());
+        while ids.len() > IMAGES_MAX {
+            ids.pop_front();
+        }
+        let text: String = ids.iter().flat_map(|id| [id, "\n"]).collect();
+        if let Err(error) = self.write(&text) {
+            tracing::warn!(%error, "the list of fetched images is not kept: after a restart they may pass for images that were built here");
+        }
+    }
+
+    fn write(&self, text: &str) -> io::Result<()> {
+        if let Some(folder) = self.file.parent() {
+            fs::create_dir_all(folder)?;
+        }
+        let unfinished = self.file.with_extension("unfinished");
+        fs::write(&unfinished, text)?;
+        fs::rename(unfinished, &self.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_fetched_is_known_after_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let fetched = Fetched::read(&folder.path().join("docker"));
+        for number in 0..=IMAGES_MAX {
+            fetched.ids.lock().unwrap().push_back(number.to_string());
+        }
+        fetched.add("sha256:ab");
+        let again = Fetched::read(&folder.path().join("docker"));
+        assert!(again.has("sha256:ab") && !again.has("sha256:cd"));
+        assert!(!again.has("0") && again.ids.lock().unwrap().len() == IMAGES_MAX);
+    }
+}

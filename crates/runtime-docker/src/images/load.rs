@@ -1,0 +1,99 @@
+//! Archives of images, as `docker save` writes them: given to Docker under the name that pods use.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bollard::Docker;
+use bollard::query_parameters::{ImportImageOptions, TagImageOptions};
+use bytes::Bytes;
+use coracle_base::Timestamp;
+use coracle_node::canonical_image_name;
+use futures_util::{Stream, StreamExt as _};
+
+use super::{DockerImage, look, tagged};
+use crate::engine::sentence;
+
+/// How long an archive may take to come and to be unpacked.
+const LOAD_WAIT: Duration = Duration::from_hours(1);
+/// What Docker says of each image that it took out of an archive: of one with a name, and of one without.
+const LOADED: [&str; 2] = ["Loaded image: ", "Loaded image ID: "];
+/// The most images of an archive.
+const IMAGES_MAX: usize = 64;
+
+/// Gives Docker an archive, and its image a name. The names that the archive has itself point at its images, too, as after `docker load`.
+///
+/// # Errors
+///
+/// What Docker said; or that the archive has several images and none of this name.
+pub(crate) async fn load(
+    docker: &Docker,
+    name: &str,
+    archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
+) -> Result<DockerImage, String> {
+    let wanted = canonical_image_name(name).map_err(|why| format!("invalid image name {name:?}: {why}"))?;
+    if wanted.contains('@') {
+        return Err(format!("image {name:?} cannot be given a digest: name it by a tag"));
+    }
+    let names = unpack(docker, archive).await?;
+    if !names.iter().any(|name| canonical_image_name(name).as_ref() == Ok(&wanted)) {
+        // One image may have several names.
+        let mut images = BTreeMap::new();
+        for name in names {
+            let found = look(docker, &name).await.map_err(|error| sentence(&error))?;
+            images.entry(found.and_then(|found| found.id)).or_insert(name);
+        }
+        let Some((_, source)) = images.pop_first().filter(|_| images.is_empty()) else {
+            return Err(format!("the archive has several images, and none is {name:?}: they have their own names now"));
+        };
+        let full = tagged(name);
+        let (repository, tag) = full.rsplit_once(':').unwrap_or((&full, "latest"));
+        let options = TagImageOptions { repo: Some(repository.to_owned()), tag: Some(tag.to_owned()) };
+        docker.tag_image(&source, Some(options)).await.map_err(|error| sentence(&error))?;
+    }
+    let found = look(docker, name).await.map_err(|error| sentence(&error))?;
+    let found = found.ok_or_else(|| format!("image {name:?} was loaded, and removed at once"))?;
+    Ok(DockerImage {
+        name: name.to_owned(),
+        id: found.id.unwrap_or_default(),
+        size: found.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default(),
+        created: found.created.and_then(|created| Timestamp::parse(&created).ok()).map_or(0, Timestamp::as_secs),
+    })
+}
+
+/// Has Docker take an archive in; the names of its images, or the ids of those without.
+async fn unpack(
+    docker: &Docker,
+    archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
+) -> Result<Vec<String>, String> {
+    let options = ImportImageOptions { quiet: true, ..ImportImageOptions::default() };
+    let patient = docker.clone().with_timeout(LOAD_WAIT);
+    let mut loading = std::pin::pin!(patient.import_image(options, bollard::body_try_stream(archive), None));
+    let mut names = Vec::new();
+    while let Some(step) = loading.next().await {
+        let step = step.map_err(|error| sentence(&error))?;
+        names.extend(loaded(step.stream.as_deref().unwrap_or_default()).map(str::to_owned));
+        if names.len() > IMAGES_MAX {
+            return Err(format!("the archive has more than {IMAGES_MAX} images"));
+        }
+    }
+    if names.is_empty() {
+        return Err("Docker found no image in the archive".into());
+    }
+    Ok(names)
+}
+
+fn loaded(said: &str) -> impl Iterator<Item = &str> {
+    said.lines().filter_map(|line| LOADED.iter().find_map(|words| line.strip_prefix(words))).map(str::trim)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_says_what_it_loaded() {
+        let said = "The image web:latest already exists, renaming the old one with ID sha256:ab to empty string\n\
+                    Loaded image: web:latest\nLoaded image ID: sha256:cd\n";
+        assert_eq!(loaded(said).collect::<Vec<_>>(), ["web:latest", "sha256:cd"]);
+    }
+}

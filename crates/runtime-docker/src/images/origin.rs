@@ -1,0 +1,109 @@
+//! Where an image of Docker's store came from: a registry is asked for what came from one, and for nothing else.
+
+use bollard::ClientVersion;
+use bollard::models::ImageInspect;
+use coracle_node::canonical_image_name;
+
+/// The API version from which on the containerd image store says where an image came from.
+const TOLD_FROM: (usize, usize) = (1, 53);
+
+/// How an image stands to the registry that its name is of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// It was built, loaded or tagged on this machine, and that registry has nothing to do with it.
+    Machine,
+    /// It was pulled from there, or pushed to it.
+    Registry,
+    /// The Engine does not say.
+    Unknown,
+}
+
+/// Where the image came from that Docker has under a name.
+pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> Origin {
+    let Some(repository) = repository(name) else { return Origin::Unknown };
+    let is_from_registry = if is_in_containerd(found) {
+        if (version.major_version, version.minor_version) < TOLD_FROM {
+            return Origin::Unknown;
+        }
+        let pulled = found.identity.iter().filter_map(|identity| identity.pull.as_ref()).flatten();
+        let mut from = pulled.filter_map(|pull| pull.repository.as_deref());
+        from.any(|from| remembered(from) == remembered(&repository))
+    } else {
+        // A digest is known here only once a registry gave it, or was given the image.
+        found.repo_digests.iter().flatten().any(|digest| self::repository(digest).as_ref() == Some(&repository))
+    };
+    if is_from_registry { Origin::Registry } else { Origin::Machine }
+}
+
+/// Whether an image is in the containerd image store. That one has a digest for each name of each image: the image's own id.
+fn is_in_containerd(found: &ImageInspect) -> bool {
+    let digests = || found.repo_digests.iter().flatten().filter_map(|digest| digest.split_once('@'));
+    found.descriptor.is_some() || digests().any(|(_, digest)| Some(digest) == found.id.as_deref())
+}
+
+/// The repository of a name in its canonical spelling, as in `docker.io/library/web`.
+fn repository(name: &str) -> Option<String> {
+    let name = canonical_image_name(name).ok()?;
+    let name = name.split('@').next()?;
+    let repository = match name.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        _ => name,
+    };
+    Some(repository.to_owned())
+}
+
+/// A repository as the containerd image store remembers it: its registry has no port, and one without a dot is taken for a user of Docker Hub.
+fn remembered(repository: &str) -> String {
+    let repository = repository.strip_prefix("docker.io/").unwrap_or(repository);
+    match repository.split_once('/') {
+        Some((registry, path)) => format!("{}/{path}", registry.split(':').next().unwrap_or(registry)),
+        None => repository.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const CLASSIC: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
+    const SILENT: ClientVersion = ClientVersion { major_version: 1, minor_version: 52 };
+    const TELLING: ClientVersion = ClientVersion { major_version: 1, minor_version: 53 };
+
+    fn origin(name: &str, version: ClientVersion, found: Value) -> Origin {
+        of(name, &serde_json::from_value(found).unwrap(), &version)
+    }
+
+    fn digest(digit: char) -> String {
+        format!("sha256:{}", String::from(digit).repeat(64))
+    }
+
+    #[test]
+    fn in_the_classic_store_only_a_registry_gives_digests_and_each_for_its_own_name() {
+        let built = json!({"Id": digest('a'), "RepoTags": ["web:latest"], "RepoDigests": []});
+        assert_eq!(origin("web", CLASSIC, built), Origin::Machine);
+        let from = |name: &str| json!({"Id": digest('a'), "RepoDigests": [format!("{name}@{}", digest('b'))]});
+        assert_eq!(origin("web:v1", CLASSIC, from("web")), Origin::Registry);
+        assert_eq!(origin("docker.io/library/web", CLASSIC, from("web")), Origin::Registry);
+        assert_eq!(origin("localhost:5000/web", CLASSIC, from("localhost:5000/web")), Origin::Registry);
+        assert_eq!(origin("web", CLASSIC, from("alpine")), Origin::Machine, "`docker tag alpine web`");
+    }
+
+    #[test]
+    fn in_the_containerd_store_every_image_has_a_digest_and_its_identity_says_where_it_came_from() {
+        let image = |name: &str, identity: Value| {
+            let id = digest('a');
+            json!({"Id": &id, "RepoDigests": [format!("{name}@{id}")], "Identity": identity})
+        };
+        let pulled = |from: &str| json!({"Pull": [{"Repository": from}]});
+        let built = json!({"Build": [{"Ref": "builder/builder/ref"}]});
+        assert_eq!(origin("web", SILENT, image("web", Value::Null)), Origin::Unknown);
+        assert_eq!(origin("web", TELLING, image("web", built)), Origin::Machine);
+        assert_eq!(origin("web", TELLING, image("web", Value::Null)), Origin::Machine, "`docker load`");
+        assert_eq!(origin("web", TELLING, image("web", pulled("docker.io/library/web"))), Origin::Registry);
+        assert_eq!(origin("web", TELLING, image("web", pulled("docker.io/library/alpine"))), Origin::Machine);
+        let private = image("registry:5000/team/web", pulled("docker.io/registry/team/web"));
+        assert_eq!(origin("registry:5000/team/web", TELLING, private), Origin::Registry);
+    }
+}

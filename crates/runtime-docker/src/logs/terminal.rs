@@ -1,0 +1,87 @@
+//! The log of a container that has a terminal. Docker sends it without frames, and the client of its API waits for the ends of lines, which a
+//! program that draws over its line never writes. So it is asked for here, and cut where Docker cut it.
+
+use std::path::{Path, PathBuf};
+
+use bollard::errors::Error;
+use bytes::{Bytes, BytesMut};
+use futures_util::{Stream, stream};
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::Incoming;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+
+/// What Docker cuts longer lines into, in bytes.
+pub(super) const PIECE_BYTES: usize = 16 << 10;
+/// What Docker puts before each piece: its time with nine digits after the second, and a space.
+const STAMP_BYTES: usize = 31;
+
+/// The pieces of a log from that second on, each with its time.
+pub(super) fn pieces(
+    socket: &Path,
+    docker: &str,
+    since: i32,
+    follows: bool,
+) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
+    let query = format!("follow={follows}&stdout=true&stderr=true&since={since}&timestamps=true");
+    stream::try_unfold(State::Asking(socket.to_owned(), format!("/containers/{docker}/logs?{query}")), next)
+}
+
+enum State {
+    /// Of the Engine at a socket, for a path.
+    Asking(PathBuf, String),
+    /// With what was read and not taken: less than a piece, and what came together with its end.
+    Reading(Incoming, BytesMut),
+    Ended(BytesMut),
+}
+
+async fn next(mut state: State) -> Result<Option<(Bytes, State)>, Error> {
+    loop {
+        state = match state {
+            State::Asking(socket, path) => State::Reading(ask(&socket, path).await?, BytesMut::new()),
+            State::Reading(mut body, mut read) => {
+                if let Some(piece) = cut(&mut read, false) {
+                    return Ok(Some((piece, State::Reading(body, read))));
+                }
+                match body.frame().await {
+                    Some(frame) => {
+                        read.extend_from_slice(&frame?.into_data().unwrap_or_default());
+                        State::Reading(body, read)
+                    }
+                    None => State::Ended(read),
+                }
+            }
+            State::Ended(mut read) => return Ok(cut(&mut read, true).map(|piece| (piece, State::Ended(read)))),
+        }
+    }
+}
+
+async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
+    let stream = TokioIo::new(UnixStream::connect(socket).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    // It ends with the answer, or with whoever reads that.
+    tokio::spawn(connection);
+    let request = Request::get(path).header(hyper::header::HOST, "docker").body(Empty::<Bytes>::new())?;
+    let response = sender.send_request(request).await?;
+    match response.status() {
+        StatusCode::OK => Ok(response.into_body()),
+        status => {
+            let message = "the log is refused".to_owned();
+            Err(Error::DockerResponseServerError { status_code: status.as_u16(), message })
+        }
+    }
+}
+
+/// Takes the next piece: a line, a part of a long one, or what is left at the end.
+fn cut(read: &mut BytesMut, is_end: bool) -> Option<Bytes> {
+    let text = read.get(STAMP_BYTES..).unwrap_or_default();
+    let part = &text[..text.len().min(PIECE_BYTES)];
+    let line = part.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1);
+    let length = match line.or((part.len() == PIECE_BYTES).then_some(PIECE_BYTES)) {
+        Some(length) => STAMP_BYTES + length,
+        None if is_end && !read.is_empty() => read.len(),
+        None => return None,
+    };
+    Some(read.split_to(length).freeze())
+}

@@ -1,0 +1,236 @@
+//! Containers with the machine's own programs, as root, for what this process may not do itself. Nothing is pulled for them: their image is
+//! the one of sandboxes, and they see the machine's programs and libraries, which they cannot write to.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bollard::Docker;
+use bollard::container::AttachContainerResults;
+use bollard::errors::Error;
+use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
+use bollard::query_parameters::{AttachContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions};
+use futures_util::StreamExt as _;
+
+use crate::engine::{Engine, is_conflict, is_missing, sentence};
+use crate::{images, labels, pod, sandbox_image, watch};
+
+/// Where Linux has its programs and libraries, and the list by which the loader finds them; what a machine has not is left out.
+const SYSTEM: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/etc/ld.so.cache"];
+/// For whom the files of clusters are removed that do not run.
+pub(crate) const ABANDONED: &str = "abandoned";
+/// Where a program sees the folder whose files it changes.
+const FILES: &str = "/files";
+/// To change files of any user, and to give them away.
+const FILE_CAPABILITIES: [&str; 4] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID"];
+/// The most processes and threads: a program may have some for each processor.
+const PROCESSES_MAX: i64 = 1_024;
+/// The most that is read of what a program complains of.
+const COMPLAINT_MAX: usize = 4 << 10;
+
+/// What such a container is for.
+#[derive(Clone, Debug)]
+pub(crate) struct Errand<'a> {
+    /// The cluster that it is for.
+    pub(crate) cluster: &'a str,
+    /// The program and its arguments.
+    pub(crate) command: Vec<String>,
+    pub(crate) capabilities: &'a [&'a str],
+    /// Docker's word for the network that it is in.
+    pub(crate) network: &'a str,
+    /// What else it sees of the machine, where, and whether it may only read it.
+    pub(crate) mounts: Vec<(PathBuf, &'a str, bool)>,
+    /// Its input is this process', and it goes with it.
+    pub(crate) listens: bool,
+}
+
+impl Errand<'_> {
+    /// Makes the container, and removes one of this name from before; gives Docker's id of it.
+    pub(crate) async fn make(&self, docker: &Docker, name: &str) -> Result<String, String> {
+        let system: Vec<&str> = SYSTEM.into_iter().filter(|path| Path::new(path).exists()).collect();
+        let body = self.body(&system);
+        let made = match pod::make(docker, name, body.clone()).await {
+            Err(error) if is_missing(&error) => {
+                images::load_sandbox(docker).await?;
+                pod::make(docker, name, body).await
+            }
+            Err(error) if is_conflict(&error) => {
+                watch::remove(docker, name).await;
+                pod::make(docker, name, body).await
+            }
+            made => made,
+        };
+        made.map_err(|error| sentence(&error))
+    }
+
+    /// The container in Docker's words.
+    fn body(&self, system: &[&str]) -> ContainerCreateBody {
+        let mount = |source: &str, target: &str, read_only| Mount {
+            typ: Some(MountType::BIND),
+            source: Some(source.into()),
+            target: Some(target.into()),
+            read_only: Some(read_only),
+            ..Mount::default()
+        };
+        let own = self.mounts.iter().map(|(source, target, reads)| mount(&source.to_string_lossy(), target, *reads));
+        let mounts = system.iter().map(|path| mount(path, path, true)).chain(own).collect();
+        let texts = |texts: &[&str]| Some(texts.iter().map(|text| (*text).to_owned()).collect());
+        ContainerCreateBody {
+            image: Some(sandbox_image::NAME.into()),
+            entrypoint: Some(self.command.clone()),
+            user: Some("0:0".into()),
+            labels: Some(labels::of_errand(self.cluster)),
+            open_stdin: Some(self.listens),
+            // The Engine closes the input when this process goes, however it goes.
+            stdin_once: Some(self.listens),
+            attach_stdin: Some(self.listens),
+            attach_stdout: Some(true),
+            attach_stderr: Some(true),
+            host_config: Some(HostConfig {
+                network_mode: Some(self.network.into()),
+                userns_mode: Some("host".into()),
+                auto_remove: Some(self.listens),
+                readonly_rootfs: Some(true),
+                cap_drop: texts(&["ALL"]),
+                cap_add: texts(self.capabilities),
+                // The machine's files have labels of their own where it has SELinux.
+                security_opt: texts(&["no-new-privileges", "label=disable"]),
+                pids_limit: Some(PROCESSES_MAX),
+                log_config: Some(HostConfigLogConfig { typ: Some("none".into()), config: None }),
+                mounts: Some(mounts),
+                ..HostConfig::default()
+            }),
+            ..ContainerCreateBody::default()
+        }
+    }
+}
+
+/// Attaches to a container before it starts, so that nothing is missed that it says.
+pub(crate) async fn begin(docker: &Docker, id: &str, listens: bool) -> Result<AttachContainerResults, Error> {
+    let options = AttachContainerOptionsBuilder::default().stream(true).stdin(listens).stdout(true).stderr(true);
+    let attached = docker.attach_container(id, Some(options.build())).await?;
+    docker.start_container(id, None::<StartContainerOptions>).await?;
+    Ok(attached)
+}
+
+/// Runs a program of the machine's to its end; it sees this folder at [`FILES`], and may change anything there.
+async fn change(docker: &Docker, cluster: &str, folder: &Path, command: Vec<String>) -> Result<(), String> {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+
+    let errand = Errand {
+        cluster,
+        command,
+        capabilities: &FILE_CAPABILITIES,
+        network: "none",
+        mounts: vec![(folder.to_owned(), FILES, false)],
+        listens: false,
+    };
+    let name = format!("coracle_FILES_{cluster}_{}_{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    let id = errand.make(docker, &name).await?;
+    let ended = async {
+        let mut attached = begin(docker, &id, false).await?;
+        let mut complaint = Vec::new();
+        while let Some(Ok(piece)) = attached.output.next().await {
+            complaint.extend(piece.into_bytes().into_iter().take(COMPLAINT_MAX.saturating_sub(complaint.len())));
+        }
+        let mut end = std::pin::pin!(docker.wait_container(&id, None::<WaitContainerOptions>));
+        match end.next().await {
+            Some(Err(Error::DockerContainerWaitError { .. })) => Ok(Err(complaint)),
+            Some(Err(error)) => Err(error),
+            _ => Ok(Ok(())),
+        }
+    };
+    let ended = ended.await;
+    watch::remove(docker, &id).await;
+    let complained = |complaint: Vec<u8>| String::from_utf8_lossy(&complaint).trim().replace('\n', "; ");
+    ended.map_err(|error| sentence(&error))?.map_err(complained)
+}
+
+/// Removes a folder with everything in it. Containers write as whom they like, and this process may not remove what is others'.
+pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> Result<(), String> {
+    let removing = folder.clone();
+    let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing)).await.map_err(io::Error::other);
+    match removed.flatten() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
+                return Err(error.to_string());
+            };
+            let name = format!("{FILES}/{}", name.to_string_lossy());
+            change(docker, cluster, parent, vec!["/bin/rm".into(), "-rf".into(), "--".into(), name]).await
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.to_string()),
+        _ => Ok(()),
+    }
+}
+
+/// Removes a folder of a cluster that does not run, with what containers wrote there as other users.
+///
+/// # Errors
+///
+/// Why the Engine at this socket is of no help, or why something stays, as a sentence.
+pub async fn remove_files(socket: PathBuf, folder: PathBuf) -> Result<(), String> {
+    let (docker, _) = Engine::new(socket).connect().await?;
+    remove(&docker, ABANDONED, folder).await
+}
+
+/// Whether this process may give files to any group.
+pub(crate) fn gives_away() -> bool {
+    #[cfg(target_os = "linux")]
+    return nix::unistd::geteuid().is_root();
+    #[cfg(not(target_os = "linux"))]
+    true
+}
+
+/// Makes a folder that is this user's and a group's, with this mode. What is made in it is the group's, too, whoever makes it.
+pub(crate) async fn make_for_group(
+    docker: &Docker,
+    cluster: &str,
+    folder: &Path,
+    group: u32,
+    mode: &str,
+) -> Result<(), String> {
+    let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
+        return Err(format!("{} is no folder of a volume", folder.display()));
+    };
+    #[cfg(target_os = "linux")]
+    let user = nix::unistd::geteuid().as_raw();
+    #[cfg(not(target_os = "linux"))]
+    let user = 0;
+    let name = format!("{FILES}/{}", name.to_string_lossy());
+    let (user, group) = (user.to_string(), group.to_string());
+    let command = ["/usr/bin/install", "-d", "-o", &user, "-g", &group, "-m", mode, "--", &name];
+    change(docker, cluster, parent, command.map(str::to_owned).into()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_errand_has_the_rights_that_it_names_and_writes_only_where_it_says() {
+        let errand = Errand {
+            cluster: "c1",
+            command: vec!["/bin/rm".into()],
+            capabilities: &["CHOWN"],
+            network: "none",
+            mounts: vec![("/data/pods".into(), "/files", false)],
+            listens: false,
+        };
+        let body = errand.body(&["/usr"]);
+        let host = body.host_config.unwrap();
+        assert_eq!((host.cap_drop, host.cap_add), (Some(vec!["ALL".into()]), Some(vec!["CHOWN".into()])));
+        assert_eq!((host.privileged, host.readonly_rootfs), (None, Some(true)));
+        let mounts = host.mounts.unwrap();
+        let places: Vec<_> = mounts.iter().map(|mount| (mount.target.as_deref(), mount.read_only)).collect();
+        assert_eq!(places, [(Some("/usr"), Some(true)), (Some("/files"), Some(false))]);
+    }
+
+    #[test]
+    fn an_errand_is_of_its_process_and_of_no_node() {
+        let labels = labels::of_errand("c1");
+        assert!(crate::sweep::owner_of(Some(&labels)).is_some(), "whoever comes next finds what is left");
+        let node = crate::DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
+        assert!(!labels::are_ours(&node, &labels), "the end of a node leaves it alone");
+    }
+}

@@ -1,0 +1,315 @@
+//! An hour under everything: three processes that are one cluster, clients of every kind, pods that crash, clients that mean harm, and members that
+//! are killed, sleep, and have a full disk.
+//!
+//! `cargo test --workspace --test e2e -- endure --for 3m` runs it, and no run of the tests does. All the time, and at the end once more:
+//!
+//! - every acknowledged write is there, on every member; one without an answer is done or not (`writers.rs`);
+//! - every watch tells of every write once and in order, whichever members it goes through (`watchers.rs`);
+//! - no process grows (`figures.rs`), and none ends but when this program ends it (`members.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use fastrand::Rng;
+use serde_json::{Value, json};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+use crate::harness::http::connect;
+use crate::harness::{Need, Token, missing};
+
+mod faults;
+mod figures;
+mod hostile;
+mod members;
+mod pods;
+mod shared;
+mod watchers;
+mod writers;
+
+use faults::Faults;
+use members::{Members, done};
+use shared::{JSON, Phase, Server, Shared};
+use watchers::Watcher;
+use writers::{Writer, Written, collection, read};
+
+/// The argument that asks for this instead of the tests.
+pub(crate) const COMMAND: &str = "endure";
+/// The names of the members, and of their nodes.
+const NAMES: [&str; 3] = ["first", "second", "third"];
+/// What the program needs of the machine.
+const NEEDS: [Need; 3] = [Need::Kubectl, Need::Program("prlimit"), Need::Members(3)];
+/// How long the members may take to answer when nothing fails any more.
+const HEALING: Duration = Duration::from_mins(1);
+/// The pause before the next try.
+const AGAIN: Duration = Duration::from_millis(200);
+/// What must have happened in a run that tells something.
+const HAPPENED: [&str; 5] =
+    ["writes acknowledged", "events of watches", "commands run", "lines of logs", "hostile requests refused"];
+
+/// Runs three members under load while things fail, and looks whether anything is lost, grows or ends.
+#[derive(Debug, Parser)]
+#[command(name = COMMAND)]
+struct Arguments {
+    /// For how long: 90s, 3m or 1h. What grows is seen from 20 minutes on
+    #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
+    time: Duration,
+    /// Choose again what a run with this seed chose; when it happens differs all the same
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    /// How many clients of each kind there are
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
+    clients: u64,
+    /// How long a client that writes rests after each write, on average, in milliseconds
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    rest: u64,
+    /// The `coracle` to run, instead of the one that the tests are built with
+    #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_coracle-under-test"), hide_default_value = true)]
+    program: PathBuf,
+}
+
+/// A number and s, m or h.
+fn time(text: &str) -> Result<Duration, String> {
+    let units = [("s", 1), ("m", 60), ("h", 3_600)];
+    let time = units.iter().find_map(|(unit, seconds)| {
+        let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
+        number.checked_mul(*seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs)
+    });
+    time.ok_or_else(|| "a time is a number and s, m or h, as in 3m".into())
+}
+
+fn say(line: &str) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// Runs what the arguments say, and prints a table, and a line where something broke.
+pub(crate) fn run() -> ExitCode {
+    let arguments = Arguments::parse_from(std::env::args().skip(1));
+    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
+    say(&format!("{COMMAND} --for {}s --seed {seed}", arguments.time.as_secs()));
+    match endure(&arguments, seed) {
+        Ok(()) => {
+            say("Nothing broke.");
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
+            let _ = writeln!(std::io::stderr(), "error: {why} (seed {seed})");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
+    if let Some(missing) = missing(&NEEDS) {
+        return Err(missing);
+    }
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
+    let mut members = Members::start(&arguments.program)?;
+    let result = Run::begin(&runtime, &members).and_then(|run| run.go(arguments, seed, &mut members));
+    result.map_err(|why| format!("{why}; the files of the members are in {}", members.keep_files()))
+}
+
+/// A run whose members are up.
+struct Run<'a> {
+    runtime: &'a Runtime,
+    shared: Arc<Shared>,
+}
+
+/// Clients that say at the end what they know to be there.
+type Knowing<T> = Vec<JoinHandle<Option<BTreeMap<String, T>>>>;
+
+impl<'a> Run<'a> {
+    fn begin(runtime: &'a Runtime, members: &Members) -> Result<Self, String> {
+        for cluster in members.clusters() {
+            for (name, module) in pods::images() {
+                cluster.write("module.wat", &module);
+                done(&cluster.coracle(&["image", "import", &name, "module.wat"]))?;
+            }
+        }
+        let servers = members.clusters().each_ref().map(|cluster| {
+            Server::new(cluster.address(), runtime.block_on(connect(&cluster.kubeconfig(), Token::Admin)))
+        });
+        let run = Self { runtime, shared: Arc::new(Shared::new(servers)) };
+        let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        let namespaces = [writers::NAMESPACE, hostile::NAMESPACE].map(|name| ("/api/v1/namespaces", namespace(name)));
+        for (path, object) in namespaces.into_iter().chain(pods::manifests()) {
+            run.create(path, &object)?;
+        }
+        Ok(run)
+    }
+
+    /// Creates an object, and gives its revision.
+    fn create(&self, path: &str, object: &Value) -> Result<u64, String> {
+        let body = object.to_string().into_bytes();
+        let answer = self.runtime.block_on(self.shared.servers[0].ask("POST", path, JSON, body))?;
+        let created: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+        let revision = created["metadata"]["resourceVersion"].as_str().and_then(|revision| revision.parse().ok());
+        revision.filter(|_| answer.code == 201).ok_or_else(|| format!("{path} does not take an object: {answer:?}"))
+    }
+
+    /// Lets a client work. The run ends when it finds something broken.
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, String>> + Send + 'static,
+    ) -> JoinHandle<Option<T>> {
+        let shared = Arc::clone(&self.shared);
+        self.runtime.spawn(async move { work.await.map_err(|why| shared.fail(&why)).ok() })
+    }
+
+    fn go(self, arguments: &Arguments, seed: u64, members: &mut Members) -> Result<(), String> {
+        let (last, known) = watch::channel(None);
+        let (writers, watchers) = self.begin_clients(arguments, seed, members, &known);
+        let (shared, runtime) = (&self.shared, self.runtime.handle());
+        let rng = Rng::with_seed(seed);
+        let faults = Faults { members, shared, runtime, rng, time: arguments.time };
+        if let Err(why) = faults.run() {
+            shared.fail(&why);
+        }
+        let (table, grown) = members.figures().table();
+        shared.enter(Phase::Settle);
+        say(&format!("{}  nothing fails any more", shared::clock(shared.elapsed())));
+        let compared = self.compare(writers, watchers, &last);
+        shared.enter(Phase::End);
+        self.tell(&table);
+        if let Some(broken) = shared.broken() {
+            return Err(broken.to_owned());
+        }
+        compared?;
+        members.stop_all()?;
+        if !grown.is_empty() {
+            return Err(grown.join(", and "));
+        }
+        let counts = shared.counts();
+        match HAPPENED.iter().find(|what| !counts.contains_key(**what)) {
+            Some(what) => Err(format!("the run tells nothing: it had no {what}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Lets all clients work; those that know something at the end are returned.
+    fn begin_clients(
+        &self,
+        arguments: &Arguments,
+        seed: u64,
+        members: &Members,
+        last: &watch::Receiver<Option<u64>>,
+    ) -> (Knowing<Written>, Knowing<u64>) {
+        let mut seeds = Rng::with_seed(seed ^ 1);
+        let shared = || Arc::clone(&self.shared);
+        let (mut told, mut watchers) = (Vec::new(), Vec::new());
+        for _ in 0..arguments.clients {
+            let (sender, written) = mpsc::unbounded_channel();
+            told.push(sender);
+            watchers.push(self.spawn(Watcher::new(shared(), seeds.u64(..), written).run(last.clone())));
+        }
+        let rest = Duration::from_millis(arguments.rest);
+        let writers = (0..arguments.clients)
+            .map(|id| self.spawn(Writer::new(shared(), seeds.u64(..), id, told.clone()).run(rest)))
+            .collect();
+        let home = members.clusters()[0].directory();
+        self.spawn(pods::change(shared(), seeds.fork()));
+        for _ in 0..arguments.clients {
+            self.spawn(pods::command(shared(), seeds.fork(), home.to_owned()));
+            self.spawn(pods::follow(shared(), seeds.fork()));
+            self.spawn(hostile::ask(shared(), seeds.fork()));
+            self.spawn(hostile::connect(shared(), seeds.fork()));
+        }
+        (writers, watchers)
+    }
+
+    /// Compares what the clients know with what each member has.
+    fn compare(
+        &self,
+        writers: Knowing<Written>,
+        watchers: Knowing<u64>,
+        last: &watch::Sender<Option<u64>>,
+    ) -> Result<(), String> {
+        let mut written = BTreeMap::new();
+        for writer in writers {
+            let known =
+                self.runtime.block_on(writer).map_err(|defect| format!("a client that writes failed: {defect}"))?;
+            written.extend(known.unwrap_or_default());
+        }
+        if self.shared.broken().is_some() {
+            return Ok(());
+        }
+        let marker = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "last"}});
+        let revision = self.create(&collection(), &marker)?;
+        last.send_replace(Some(revision));
+        for watcher in watchers {
+            let told =
+                self.runtime.block_on(watcher).map_err(|defect| format!("a client that watches failed: {defect}"))?;
+            let told = told.unwrap_or_default();
+            let differs = written.iter().find(|(name, written)| told.get(*name) != Some(&written.revision));
+            if let Some((name, written)) = differs.filter(|_| self.shared.broken().is_none()) {
+                return Err(format!("a watch left {name} at revision {:?}, and it is {written:?}", told.get(name)));
+            }
+        }
+        self.runtime.block_on(async {
+            for server in &self.shared.servers {
+                check_server(server, &written).await?;
+            }
+            pods::heal(&self.shared).await
+        })
+    }
+
+    fn tell(&self, table: &str) {
+        say("");
+        for (what, count) in self.shared.counts() {
+            say(&format!("{what:40} {count:>10}"));
+        }
+        say(&format!("\n{table}"));
+    }
+}
+
+/// Compares everything that was acknowledged with what a member has.
+async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> Result<(), String> {
+    for (name, written) in written {
+        let object = present(server, &format!("{}/{name}", collection())).await?;
+        if object.as_ref().and_then(read) != Some(*written) {
+            let found = object.as_ref().and_then(read);
+            return Err(format!("{} has {name} as {found:?}, and acknowledged is {written:?}", server.address));
+        }
+    }
+    let list = present(server, &collection()).await?.unwrap_or_default();
+    let names: BTreeSet<&str> = list["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|item| read(item).is_some())
+        .filter_map(|item| item["metadata"]["name"].as_str())
+        .collect();
+    match names.into_iter().find(|name| !written.contains_key(*name)) {
+        Some(name) => Err(format!("{} has {name}, whose deletion was acknowledged", server.address)),
+        None => Ok(()),
+    }
+}
+
+/// What a member has at a path, once it answers; `None` when there is nothing.
+async fn present(server: &Server, path: &str) -> Result<Option<Value>, String> {
+    let deadline = Instant::now() + HEALING;
+    loop {
+        let answer = server.get(path).await;
+        match &answer {
+            Ok(answer) if answer.code == 200 => {
+                return serde_json::from_str(&answer.text).map(Some).map_err(|error| format!("{path}: {error}"));
+            }
+            Ok(answer) if answer.code == 404 => return Ok(None),
+            _ if Instant::now() > deadline => {
+                return Err(format!(
+                    "{} does not answer within {HEALING:?} of the last failure: {answer:?}",
+                    server.address
+                ));
+            }
+            _ => tokio::time::sleep(AGAIN).await,
+        }
+    }
+}

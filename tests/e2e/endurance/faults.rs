@@ -1,0 +1,186 @@
+//! What happens to the members: one thing after the other, in an order that the seed says.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use serde_json::Value;
+use tokio::runtime::Handle;
+
+use super::members::Members;
+use super::shared::{Phase, Shared, clock};
+use super::{NAMES, say};
+
+/// How long a member sleeps, in seconds. Of a short run that is a part.
+const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
+/// How long it is quiet between two of these, in seconds.
+const QUIET: std::ops::RangeInclusive<u64> = 3..=20;
+/// How long it may take until somebody leads while all members run.
+const ELECTION: Duration = Duration::from_mins(1);
+/// How often the processes are looked at.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// Everything that happens, as often as it comes in a round.
+const ROUND: [Fault; 9] = [
+    Fault::LeaderKilled,
+    Fault::LeaderKilled,
+    Fault::LeaderKilled,
+    Fault::FollowerKilled,
+    Fault::Asleep,
+    Fault::Asleep,
+    Fault::Alone,
+    Fault::DiskFull,
+    Fault::Stopped,
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    LeaderKilled,
+    FollowerKilled,
+    /// A member sleeps: its connections stay, and nobody answers.
+    Asleep,
+    /// The same, and another member is killed meanwhile: the third is alone, and nothing can be written.
+    Alone,
+    DiskFull,
+    /// In good order, as for an upgrade.
+    Stopped,
+}
+
+/// Lets things happen until a run's time is over.
+pub(super) struct Faults<'a> {
+    pub(super) members: &'a mut Members,
+    pub(super) shared: &'a Shared,
+    pub(super) runtime: &'a Handle,
+    pub(super) rng: Rng,
+    /// How long the run lasts.
+    pub(super) time: Duration,
+}
+
+impl Faults<'_> {
+    pub(super) fn run(mut self) -> Result<(), String> {
+        let mut round = Vec::new();
+        while self.goes_on() {
+            self.rest(QUIET)?;
+            if round.is_empty() {
+                round = ROUND.to_vec();
+                self.rng.shuffle(&mut round);
+            }
+            if let Some(fault) = round.pop().filter(|_| self.goes_on()) {
+                self.let_happen(fault)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn goes_on(&self) -> bool {
+        self.shared.phase() == Phase::Load && self.shared.elapsed() < self.time
+    }
+
+    fn let_happen(&mut self, fault: Fault) -> Result<(), String> {
+        // The first is never killed.
+        let other = self.rng.usize(1..3);
+        match fault {
+            Fault::LeaderKilled => {
+                let leader = self.leader_to_kill()?;
+                self.tell(leader, "which leads, is killed");
+                self.shared.count("leaders killed");
+                self.members.kill(leader)?;
+                self.back(leader)
+            }
+            Fault::FollowerKilled => {
+                self.tell(other, "is killed");
+                self.shared.count("members killed, whatever they were");
+                self.members.kill(other)?;
+                self.back(other)
+            }
+            Fault::Asleep => {
+                let place = self.rng.usize(..3);
+                self.asleep(place, None)
+            }
+            Fault::Alone => self.asleep(3 - other, Some(other)),
+            Fault::DiskFull => {
+                self.tell(other, "has a full disk");
+                self.shared.count("disks full");
+                self.members.fill_disk(other)?;
+                self.back(other)
+            }
+            Fault::Stopped => {
+                self.tell(other, "is stopped");
+                self.shared.count("members stopped");
+                self.members.stop(other)?;
+                self.back(other)
+            }
+        }
+    }
+
+    /// Starts a member again, at once or after a while.
+    fn back(&mut self, place: usize) -> Result<(), String> {
+        if self.rng.bool() {
+            self.rest(1..=10)?;
+        }
+        self.members.begin_again(place);
+        self.members.until_up(place)
+    }
+
+    fn asleep(&mut self, place: usize, killed: Option<usize>) -> Result<(), String> {
+        let longest = (self.time.as_secs() / 12).clamp(*ASLEEP.start(), *ASLEEP.end());
+        let time = self.rng.u64(*ASLEEP.start()..=longest);
+        self.tell(place, &format!("sleeps for {time} s"));
+        self.shared.count("members asleep");
+        self.members.sleep(place);
+        if let Some(killed) = killed {
+            self.tell(killed, "is killed meanwhile");
+            self.shared.count("times without a majority");
+            self.members.kill(killed)?;
+            self.members.begin_again(killed);
+        }
+        let rested = self.rest(time..=time);
+        self.members.wake(place);
+        rested?;
+        killed.map_or(Ok(()), |killed| self.members.until_up(killed))
+    }
+
+    /// The leader, once that is one that may be killed.
+    fn leader_to_kill(&mut self) -> Result<usize, String> {
+        let deadline = Instant::now() + ELECTION;
+        loop {
+            match self.leader() {
+                Some(0) => {
+                    let next = self.rng.usize(1..3);
+                    let path = format!("/coracle/v1/members/transfer-leader?id={}", next + 1);
+                    let _ = self.runtime.block_on(self.shared.servers[0].ask("POST", &path, "", Vec::new()));
+                }
+                Some(leader) => return Ok(leader),
+                None => {}
+            }
+            self.members.check()?;
+            if Instant::now() > deadline {
+                return Err(format!(
+                    "while all members run, none of the two that may be killed leads for {ELECTION:?}"
+                ));
+            }
+            sleep(LOOK);
+        }
+    }
+
+    fn leader(&self) -> Option<usize> {
+        let answer = self.runtime.block_on(self.shared.servers[0].get("/coracle/v1/members")).ok()?;
+        let list: Value = serde_json::from_str(&answer.text).ok()?;
+        let leader = list["members"].as_array()?.iter().find(|member| member["status"]["role"] == "Leader")?;
+        NAMES.iter().position(|name| leader["name"] == *name)
+    }
+
+    /// Lets so many seconds pass, while no process may end.
+    fn rest(&mut self, seconds: std::ops::RangeInclusive<u64>) -> Result<(), String> {
+        let end = Instant::now() + Duration::from_secs(self.rng.u64(seconds));
+        while Instant::now() < end && self.shared.phase() == Phase::Load {
+            self.members.check()?;
+            sleep(LOOK);
+        }
+        Ok(())
+    }
+
+    fn tell(&self, place: usize, what: &str) {
+        say(&format!("{}  {} {what}", clock(self.shared.elapsed()), NAMES[place]));
+    }
+}

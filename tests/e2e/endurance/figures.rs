@@ -1,0 +1,134 @@
+//! What each process takes of the machine, second by second, and whether that grows.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use super::NAMES;
+
+/// How often the processes are looked at.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The watch window, the largest of what a member keeps, is full after so long. Before that every process grows.
+const FILLING: Duration = Duration::from_mins(5);
+/// By how much the last quarter of a run may exceed the second.
+const PART: f64 = 0.1;
+/// What is looked at of a process, and how much more of it comes and goes with its clients.
+const TAKEN: [(&str, f64); 3] = [("resident MiB", 0.0), ("open files", 16.0), ("threads", 4.0)];
+
+/// A process at a moment.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Sample {
+    member: usize,
+    process: u32,
+    at: Duration,
+    /// As [`TAKEN`] says.
+    taken: [f64; TAKEN.len()],
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    processes: [AtomicU32; 3],
+    samples: Mutex<Vec<Sample>>,
+    ended: AtomicBool,
+}
+
+/// Looks at the processes until it is dropped.
+#[derive(Debug)]
+pub(super) struct Figures {
+    kept: Arc<Kept>,
+    began: Instant,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Figures {
+    pub(super) fn begin() -> Self {
+        let (kept, began) = (Arc::<Kept>::default(), Instant::now());
+        let looking = Arc::clone(&kept);
+        let thread = thread::spawn(move || {
+            while !looking.ended.load(Ordering::Relaxed) {
+                looking.look(began.elapsed());
+                thread::sleep(INTERVAL);
+            }
+        });
+        Self { kept, began, thread: Some(thread) }
+    }
+
+    /// A member has this process from now on; zero for none.
+    pub(super) fn note(&self, member: usize, process: u32) {
+        self.kept.processes[member].store(process, Ordering::Relaxed);
+    }
+
+    /// A line a member, and what has grown.
+    pub(super) fn table(&self) -> (String, Vec<String>) {
+        let samples = self.kept.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let quarter = self.began.elapsed() / 4;
+        let mut table = format!("{:8} {:>9}", "member", "processes");
+        for (what, _) in TAKEN {
+            let _ = write!(table, " {what:>24}");
+        }
+        table += " (mean of the second quarter, of the last, and the most)\n";
+        let mut grown = Vec::new();
+        for (member, name) in NAMES.iter().enumerate() {
+            let own: Vec<&Sample> = samples.iter().filter(|sample| sample.member == member).collect();
+            let mut processes: Vec<u32> = own.iter().map(|sample| sample.process).collect();
+            processes.dedup();
+            let _ = write!(table, "{name:8} {:>9}", processes.len());
+            let later: Vec<&Sample> = own.iter().copied().filter(|sample| sample.at >= quarter).collect();
+            // One that began later was not full in the second quarter.
+            let is_one = later.windows(2).all(|pair| pair[0].process == pair[1].process);
+            for (place, (what, slack)) in TAKEN.into_iter().enumerate() {
+                let second = mean(later.iter().filter(|sample| sample.at < quarter * 2), place);
+                let last = mean(later.iter().filter(|sample| sample.at >= quarter * 3), place);
+                let most = own.iter().map(|sample| sample.taken[place]).fold(0.0, f64::max);
+                let _ = write!(table, " {:>24}", format!("{second:.1} {last:.1} {most:.0}"));
+                if is_one && quarter >= FILLING && last > second * (1.0 + PART) + slack {
+                    grown
+                        .push(format!("{name} had {second:.1} {what} in the second quarter and {last:.1} in the last"));
+                }
+            }
+            table.push('\n');
+        }
+        (table, grown)
+    }
+}
+
+fn mean<'a>(samples: impl Iterator<Item = &'a &'a Sample>, place: usize) -> f64 {
+    let (sum, count) = samples.fold((0.0, 0.0), |(sum, count), sample| (sum + sample.taken[place], count + 1.0));
+    if count > 0.0 { sum / count } else { 0.0 }
+}
+
+impl Drop for Figures {
+    fn drop(&mut self) {
+        self.kept.ended.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Kept {
+    fn look(&self, at: Duration) {
+        for (member, process) in self.processes.iter().enumerate() {
+            let process = process.load(Ordering::Relaxed);
+            // One that has ended takes nothing any more.
+            if let Some(taken) = taken(process) {
+                let sample = Sample { member, process, at, taken };
+                self.samples.lock().unwrap_or_else(PoisonError::into_inner).push(sample);
+            }
+        }
+    }
+}
+
+/// What a process takes, where the system tells.
+fn taken(process: u32) -> Option<[f64; TAKEN.len()]> {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let number = |field: &str| -> Option<f64> {
+        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+        line.split_whitespace().next()?.parse().ok()
+    };
+    let files = fs::read_dir(format!("/proc/{process}/fd")).ok()?.count();
+    Some([number("VmRSS:")? / 1024.0, files as f64, number("Threads:")?])
+}

@@ -1,0 +1,147 @@
+//! Clients that mean harm: patches that double or wrap what is there, bodies that nest deeply, managed fields without end, connections that come
+//! in crowds or do not go on.
+//!
+//! A server that keeps its bounds refuses what is too much and goes on. One that does not would need a few GiB for a patch that doubles, and not
+//! all of the machine.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use http_body_util::BodyExt as _;
+use serde_json::{Map, Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::shared::{JSON, Phase, Server, Shared};
+use crate::harness::http::Answer;
+
+/// Where their objects are, so few that they cannot fill a store.
+pub(super) const NAMESPACE: &str = "hostile";
+const OBJECTS: u8 = 4;
+/// How often a patch doubles a value.
+const DOUBLINGS: usize = 22;
+/// How deep bodies nest that no parser should follow.
+const LEVELS: usize = 100_000;
+/// How many bytes of managed fields come at once: as much as a request may have, or a little more.
+const FIELDS_BYTES: usize = 3 << 20;
+/// How many connections come at once, and how long those stay that say nothing more.
+const CROWD: usize = 100;
+const SLOW_MAX: Duration = Duration::from_secs(70);
+
+fn collection() -> String {
+    format!("/api/v1/namespaces/{NAMESPACE}/configmaps")
+}
+
+/// Asks for what is too much, again and again.
+pub(super) async fn ask(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
+    while shared.phase() == Phase::Load {
+        shared.rest(Duration::from_millis(rng.u64(200..4_000))).await;
+        let server = shared.server(&mut rng);
+        let name = format!("victim-{}", rng.u8(..OBJECTS));
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}});
+        // It may be there already, or nobody may answer.
+        let _ = server.ask("POST", &collection(), JSON, object.to_string().into_bytes()).await;
+        let (what, method, kind, body) = request(&mut rng, &name);
+        let path = if method == "POST" { collection() } else { format!("{}/{name}", collection()) };
+        match server.ask(method, &path, kind, body).await {
+            Ok(answer) if answer.code == 500 => return Err(format!("{what} was answered with a defect: {answer:?}")),
+            Ok(answer) if answer.code > 500 => shared.count("hostile requests without an answer"),
+            Ok(answer) if answer.code >= 400 => shared.count("hostile requests refused"),
+            Ok(_) => shared.count("hostile requests within the bounds"),
+            Err(_) => shared.count("hostile requests without an answer"),
+        }
+        if let Ok(Answer { code: 200, text }) = server.get(&collection()).await {
+            serde_json::from_str::<Value>(&text)
+                .map_err(|error| format!("after {what} a list cannot be read: {error}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// What it is, its method, its type and its body.
+fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static str, Vec<u8>) {
+    let patch = "application/json-patch+json";
+    let managed = |fields: Value| {
+        let entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields});
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "managedFields": [entry]}})
+    };
+    let nested = |levels: usize| (0..levels).fold(json!({}), |value, _| json!({ "f:x": value }));
+    match rng.u8(..7) {
+        0 => {
+            let mut operations =
+                vec![json!({"op": "add", "path": "/metadata/annotations", "value": {"a": "0123456789"}})];
+            operations.extend((0..DOUBLINGS).map(|round| {
+                json!({"op": "copy", "from": "/metadata/annotations", "path": format!("/metadata/annotations/{round}")})
+            }));
+            ("a patch that doubles", "PATCH", patch, Value::from(operations).to_string().into_bytes())
+        }
+        1 => {
+            let fields = "/metadata/managedFields/0/fieldsV1";
+            let inner = format!("{fields}{}", "/f:x".repeat(60));
+            let first = json!({"op": "add", "path": "/metadata/managedFields", "value": managed(nested(60))["metadata"]["managedFields"]});
+            let operations = json!([first, {"op": "copy", "from": fields, "path": inner}, {"op": "copy", "from": fields, "path": inner}]);
+            ("a patch that wraps", "PATCH", patch, operations.to_string().into_bytes())
+        }
+        2 => {
+            let body =
+                format!(r#"{{"kind":"ConfigMap","metadata":{{"name":"{name}","annotations":{}"#, "[".repeat(LEVELS));
+            ("a body that nests", "POST", JSON, body.into_bytes())
+        }
+        3 => {
+            let body = format!("kind: ConfigMap\nmetadata: {{name: {name}, annotations: {}", "{a: ".repeat(LEVELS));
+            ("YAML that nests", "POST", "application/yaml", body.into_bytes())
+        }
+        4 => {
+            let aliases = (1..30).map(|level| format!("a{level}: &a{level} [*a{0}, *a{0}, *a{0}]\n", level - 1));
+            let body = format!("kind: ConfigMap\na0: &a0 [x, x]\n{}", aliases.collect::<String>());
+            ("YAML whose aliases double", "POST", "application/yaml", body.into_bytes())
+        }
+        5 => {
+            let body = managed(nested(rng.usize(80..120)));
+            ("managed fields that nest", "PATCH", "application/merge-patch+json", body.to_string().into_bytes())
+        }
+        _ => {
+            let one = 24;
+            let count = FIELDS_BYTES / one * rng.usize(50..105) / 100;
+            let fields: Map<String, Value> = (0..count).map(|field| (format!("f:{field:015}"), json!({}))).collect();
+            ("managed fields without end", "PUT", JSON, managed(json!({ "f:data": fields })).to_string().into_bytes())
+        }
+    }
+}
+
+/// Comes in crowds and goes at once, or begins something and does not go on.
+pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
+    let mut kept = Vec::new();
+    while shared.phase() == Phase::Load {
+        shared.rest(Duration::from_secs(rng.u64(1..10))).await;
+        let server = shared.server(&mut rng);
+        kept.retain(|(end, _): &(Instant, TcpStream)| *end > Instant::now());
+        for _ in 0..CROWD {
+            let Ok(Ok(mut stream)) = timeout(Duration::from_secs(1), TcpStream::connect(&server.address)).await else {
+                break;
+            };
+            shared.count("connections that said nothing of use");
+            // The begin of a handshake, or of a request that this port does not take, or nothing.
+            let begin: &[u8] = [&b"\x16\x03\x01\x02\x00\x01"[..], b"GET / HTTP/1.1\r\nhost: ", b""][rng.usize(..3)];
+            let is_sent = stream.write_all(begin).await.is_ok();
+            if is_sent && rng.u8(..10) == 0 {
+                kept.push((Instant::now() + SLOW_MAX.mul_f64(rng.f64()), stream));
+            }
+        }
+        read_slowly(&shared, server, &mut rng).await;
+    }
+    Ok(())
+}
+
+/// Asks for everything that there is, and takes little of it.
+async fn read_slowly(shared: &Shared, server: &Server, rng: &mut Rng) {
+    let path = format!("/api/v1/namespaces/{}/configmaps?watch=true", super::writers::NAMESPACE);
+    if let Ok(response) = server.stream(&path).await {
+        shared.count("watches that were not read");
+        let mut body = response.into_body();
+        let _ = timeout(Duration::from_secs(1), body.frame()).await;
+        shared.rest(Duration::from_secs(rng.u64(1..20))).await;
+    }
+}

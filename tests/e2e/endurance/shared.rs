@@ -1,0 +1,148 @@
+//! What all parts of a run share: the way to each member, when it ends, what broke first, and what was counted.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use kube::Client;
+use kube::client::Body;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::harness::http::{self, Answer};
+
+/// How long a client waits for an answer: less than the server does, so that some answers are lost.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The content type of most requests.
+pub(super) const JSON: &str = "application/json";
+
+/// How far a run is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    /// Clients work, and things fail.
+    Load,
+    /// Nothing fails any more: every client finds out what became of its writes.
+    Settle,
+    /// Nobody asks for anything.
+    End,
+}
+
+/// The API server of a member.
+pub(super) struct Server {
+    /// `127.…:PORT`.
+    pub(super) address: String,
+    client: Client,
+}
+
+/// What the parts share.
+pub(super) struct Shared {
+    pub(super) servers: [Server; 3],
+    began: Instant,
+    phase: watch::Sender<Phase>,
+    broken: OnceLock<String>,
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+    acknowledged: Mutex<Instant>,
+}
+
+impl Server {
+    pub(super) fn new(address: String, client: Client) -> Self {
+        Self { address, client }
+    }
+
+    /// A request and its whole answer, or why there was none.
+    pub(super) async fn ask(&self, method: &str, path: &str, kind: &str, body: Vec<u8>) -> Result<Answer, String> {
+        let asked = timeout(PATIENCE, http::ask(&self.client, method, path, kind, body)).await;
+        asked.unwrap_or_else(|_| Err(format!("{method} {path} was not answered within {PATIENCE:?}")))
+    }
+
+    /// What is there.
+    pub(super) async fn get(&self, path: &str) -> Result<Answer, String> {
+        self.ask("GET", path, "", Vec::new()).await
+    }
+
+    /// The begin of an answer whose body goes on for long.
+    pub(super) async fn stream(&self, path: &str) -> Result<::http::Response<Body>, String> {
+        let begun = timeout(PATIENCE, http::begin(&self.client, "GET", path, "", Vec::new())).await;
+        begun.unwrap_or_else(|_| Err(format!("GET {path} did not begin within {PATIENCE:?}")))
+    }
+}
+
+impl Shared {
+    pub(super) fn new(servers: [Server; 3]) -> Self {
+        let now = Instant::now();
+        Self {
+            servers,
+            began: now,
+            phase: watch::Sender::new(Phase::Load),
+            broken: OnceLock::new(),
+            counts: Mutex::default(),
+            acknowledged: Mutex::new(now),
+        }
+    }
+
+    /// Any of the members, whether it runs or not.
+    pub(super) fn server(&self, rng: &mut fastrand::Rng) -> &Server {
+        &self.servers[rng.usize(..self.servers.len())]
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Goes on to a phase. None comes back.
+    pub(super) fn enter(&self, phase: Phase) {
+        self.phase.send_modify(|now| *now = phase.max(*now));
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// Waits so long, or until the load ends.
+    pub(super) async fn rest(&self, time: Duration) {
+        let mut phase = self.phase.subscribe();
+        let _ = timeout(time, phase.wait_for(|phase| *phase != Phase::Load)).await;
+    }
+
+    /// Something broke: the first time counts, and ends the run.
+    pub(super) fn fail(&self, what: &str) {
+        let line = what.split_whitespace().collect::<Vec<_>>().join(" ");
+        let _ = self.broken.set(format!("after {}: {line}", clock(self.elapsed())));
+        self.enter(Phase::End);
+    }
+
+    /// What broke first.
+    pub(super) fn broken(&self) -> Option<&str> {
+        self.broken.get().map(String::as_str)
+    }
+
+    /// Counts something for the table at the end.
+    pub(super) fn count(&self, what: &'static str) {
+        self.add(what, 1);
+    }
+
+    pub(super) fn add(&self, what: &'static str, more: u64) {
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(what).or_default() += more;
+    }
+
+    pub(super) fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// A write was acknowledged: keeps the longest time without one.
+    pub(super) fn acknowledge(&self) {
+        let now = Instant::now();
+        let before = std::mem::replace(&mut *self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner), now);
+        let pause = now.saturating_duration_since(before).as_millis() as u64;
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        *counts.entry("writes acknowledged").or_default() += 1;
+        let longest = counts.entry("longest time without one, ms").or_default();
+        *longest = pause.max(*longest);
+    }
+}
+
+/// A time as `MM:SS`.
+pub(super) fn clock(time: Duration) -> String {
+    let seconds = time.as_secs();
+    format!("{:02}:{:02}", seconds / 60, seconds % 60)
+}

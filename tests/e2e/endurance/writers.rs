@@ -1,0 +1,279 @@
+//! Clients that create, change and delete, and keep account of what was acknowledged.
+//!
+//! Each object belongs to one client, and each write names the revision that it changes. So a write without an answer is either done or refused for
+//! good as soon as a later one is acknowledged, and at every moment few states of an object are right.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use serde_json::{Value, json};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::shared::{JSON, Phase, Server, Shared};
+use crate::harness::http::Answer;
+
+/// Where the objects are.
+pub(super) const NAMESPACE: &str = "written";
+/// How many objects a client has.
+const OBJECTS: usize = 40;
+/// Most values are so long at the most, and one of so many is large, in bytes.
+const LENGTH_MAX: usize = 8 << 10;
+const LARGE: (u32, usize) = (200, 200 << 10);
+/// One of so many writes is a deletion.
+const DELETIONS: u32 = 20;
+/// How long the creation of an object may still be under way that was not answered: proposals wait 30 s, and 10 s more on their way to a leader.
+const UNDER_WAY: Duration = Duration::from_mins(1);
+/// How long it may take until writes are acknowledged again when nothing fails any more.
+const HEALING: Duration = Duration::from_mins(2);
+/// The pause before an unanswered question is asked again.
+const AGAIN: Duration = Duration::from_millis(100);
+
+/// The last acknowledged state of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Written {
+    pub(super) revision: u64,
+    pub(super) count: u64,
+}
+
+/// A write without an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Open {
+    /// That puts this count into the object.
+    Put(u64),
+    Deletion,
+}
+
+#[derive(Debug)]
+struct Item {
+    name: String,
+    written: Option<Written>,
+    open: Vec<Open>,
+    /// Until then a creation may come late: deleted, the object would be back.
+    kept_until: Instant,
+}
+
+/// One client.
+pub(super) struct Writer {
+    shared: Arc<Shared>,
+    rng: Rng,
+    /// What the names of its objects begin with.
+    name: String,
+    names: u64,
+    count: u64,
+    items: Vec<Item>,
+    /// Who has to hear of each acknowledged revision.
+    watchers: Vec<UnboundedSender<u64>>,
+}
+
+/// The collection that the clients write to.
+pub(super) fn collection() -> String {
+    format!("/api/v1/namespaces/{NAMESPACE}/configmaps")
+}
+
+/// What an answer says of an object.
+pub(super) fn read(object: &Value) -> Option<Written> {
+    let number = |value: &Value| value.as_str()?.parse().ok();
+    Some(Written {
+        revision: number(&object["metadata"]["resourceVersion"])?,
+        count: number(&object["data"]["count"])?,
+    })
+}
+
+fn read_answer(answer: &Answer) -> Result<Written, String> {
+    let object = serde_json::from_str(&answer.text).ok();
+    object.as_ref().and_then(read).ok_or_else(|| format!("an answer is no object of the clients: {answer:?}"))
+}
+
+impl Writer {
+    pub(super) fn new(shared: Arc<Shared>, seed: u64, id: u64, watchers: Vec<UnboundedSender<u64>>) -> Self {
+        let mut writer = Self {
+            shared,
+            rng: Rng::with_seed(seed),
+            name: format!("w{id}"),
+            names: 0,
+            count: 0,
+            items: Vec::new(),
+            watchers,
+        };
+        writer.items = (0..OBJECTS).map(|_| writer.item()).collect();
+        writer
+    }
+
+    /// An object to be, by a name that no other ever has.
+    fn item(&mut self) -> Item {
+        self.names += 1;
+        let name = format!("{}-{}", self.name, self.names);
+        Item { name, written: None, open: Vec::new(), kept_until: Instant::now() }
+    }
+
+    /// Writes until the load ends, then finds out what became of each object, and returns those that are there.
+    pub(super) async fn run(mut self, pause: Duration) -> Result<BTreeMap<String, Written>, String> {
+        while self.shared.phase() == Phase::Load {
+            let place = self.rng.usize(..self.items.len());
+            self.write(place).await?;
+            let rest = pause.mul_f64(2.0 * self.rng.f64());
+            self.shared.rest(rest).await;
+        }
+        let deadline = Instant::now() + HEALING;
+        for place in 0..self.items.len() {
+            while self.shared.phase() == Phase::Settle && !self.items[place].open.is_empty() {
+                if Instant::now() > deadline {
+                    let name = &self.items[place].name;
+                    return Err(format!("no write of {name} was acknowledged within {HEALING:?} of the last failure"));
+                }
+                self.write(place).await?;
+                tokio::time::sleep(AGAIN).await;
+            }
+        }
+        Ok(self.items.into_iter().filter_map(|item| Some((item.name, item.written?))).collect())
+    }
+
+    async fn write(&mut self, place: usize) -> Result<(), String> {
+        if !self.items[place].open.is_empty() && !self.look(place).await? {
+            return Ok(());
+        }
+        self.count += 1;
+        let shared = Arc::clone(&self.shared);
+        let server = shared.server(&mut self.rng);
+        let item = &self.items[place];
+        let may_go = shared.phase() == Phase::Load && Instant::now() > item.kept_until;
+        match item.written {
+            None => {
+                let text = self.text();
+                let name = &self.items[place].name;
+                let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},
+                    "data": {"count": self.count.to_string(), "text": text}});
+                let answer = server.ask("POST", &collection(), JSON, object.to_string().into_bytes()).await;
+                self.take(place, Open::Put(self.count), answer)
+            }
+            Some(written) if may_go && self.rng.u32(..DELETIONS) == 0 => {
+                let options = json!({"apiVersion": "v1", "kind": "DeleteOptions",
+                    "preconditions": {"resourceVersion": written.revision.to_string()}});
+                let path = format!("{}/{}", collection(), item.name);
+                let answer = server.ask("DELETE", &path, JSON, options.to_string().into_bytes()).await;
+                self.take(place, Open::Deletion, answer)
+            }
+            Some(written) => {
+                let answer = self.change(server, place, written.revision).await;
+                self.take(place, Open::Put(self.count), answer)
+            }
+        }
+    }
+
+    /// Changes an object in one of the ways that there are.
+    async fn change(&mut self, server: &Server, place: usize, revision: u64) -> Result<Answer, String> {
+        let text = self.text();
+        let item = &self.items[place];
+        let path = format!("{}/{}", collection(), item.name);
+        let (revision, count) = (revision.to_string(), self.count.to_string());
+        let change = json!({"apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"name": item.name, "resourceVersion": revision}, "data": {"count": count, "text": text}});
+        let operations = json!([{"op": "replace", "path": "/metadata/resourceVersion", "value": revision},
+            {"op": "replace", "path": "/data/count", "value": count}, {"op": "replace", "path": "/data/text", "value": text}]);
+        let applied = format!("{path}?fieldManager=endurance&force=true");
+        let (method, path, kind, body) = match self.rng.u8(..5) {
+            0 => ("PUT", path, JSON, change),
+            1 => ("PATCH", path, "application/merge-patch+json", change),
+            2 => ("PATCH", path, "application/strategic-merge-patch+json", change),
+            3 => ("PATCH", applied, "application/apply-patch+yaml", change),
+            _ => ("PATCH", path, "application/json-patch+json", operations),
+        };
+        server.ask(method, &path, kind, body.to_string().into_bytes()).await
+    }
+
+    fn text(&mut self) -> String {
+        let (one_of, large) = LARGE;
+        let length = if self.rng.u32(..one_of) == 0 { large } else { self.rng.usize(..LENGTH_MAX) };
+        self.rng.alphanumeric().to_string().repeat(length)
+    }
+
+    /// Takes the answer to a write, or that there was none.
+    fn take(&mut self, place: usize, sent: Open, answer: Result<Answer, String>) -> Result<(), String> {
+        let item = &mut self.items[place];
+        match answer {
+            Ok(answer) if matches!(answer.code, 200 | 201) => match sent {
+                Open::Deletion => {
+                    self.shared.acknowledge();
+                    self.items[place] = self.item();
+                }
+                Open::Put(count) => {
+                    let written = read_answer(&answer)?;
+                    let before = item.written.map_or(0, |before| before.revision);
+                    if written.count != count || written.revision <= before {
+                        let name = &item.name;
+                        return Err(format!(
+                            "{name} was written with count {count} after revision {before}, and the answer has {written:?}"
+                        ));
+                    }
+                    self.shared.acknowledge();
+                    self.note(place, written);
+                }
+            },
+            // An earlier write was done that was not answered: which, the next look says.
+            Ok(answer) if matches!(answer.code, 404 | 409) && !item.open.is_empty() => {}
+            Ok(answer) if answer.code == 429 => self.shared.count("writes told to come back later"),
+            Ok(answer) if answer.code < 500 => {
+                let Item { name, written, .. } = item;
+                return Err(format!(
+                    "{sent:?} of {name}, which was acknowledged as {written:?}, was refused: {answer:?}"
+                ));
+            }
+            Ok(_) | Err(_) => {
+                self.shared.count("writes without an answer");
+                item.open.push(sent);
+                if item.written.is_none() {
+                    item.kept_until = Instant::now() + UNDER_WAY;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads an object with open writes. Whether there was an answer.
+    async fn look(&mut self, place: usize) -> Result<bool, String> {
+        let shared = Arc::clone(&self.shared);
+        let server = shared.server(&mut self.rng);
+        let item = &self.items[place];
+        let answer = server.get(&format!("{}/{}", collection(), item.name)).await;
+        let Item { name, written, open, .. } = item;
+        match answer {
+            Ok(answer) if answer.code == 200 => {
+                let found = read_answer(&answer)?;
+                if Some(found) != *written {
+                    let is_later = written.is_none_or(|written| written.revision < found.revision);
+                    if !is_later || !open.contains(&Open::Put(found.count)) {
+                        let address = &server.address;
+                        return Err(format!(
+                            "{address} has {name} as {found:?}; acknowledged was {written:?}, and open are {open:?}"
+                        ));
+                    }
+                    self.note(place, found);
+                }
+                Ok(true)
+            }
+            Ok(answer) if answer.code == 404 => {
+                if open.contains(&Open::Deletion) {
+                    self.items[place] = self.item();
+                } else if let Some(written) = written {
+                    let address = &server.address;
+                    return Err(format!("{address} has no {name}, which was acknowledged as {written:?}"));
+                }
+                Ok(true)
+            }
+            Ok(_) | Err(_) => Ok(false),
+        }
+    }
+
+    /// An object is known to be so: every write that named an earlier revision is done or refused.
+    fn note(&mut self, place: usize, written: Written) {
+        let item = &mut self.items[place];
+        item.written = Some(written);
+        item.open.clear();
+        for watcher in &self.watchers {
+            // Who watches no more wants to know nothing.
+            let _ = watcher.send(written.revision);
+        }
+    }
+}

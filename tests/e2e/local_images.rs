@@ -1,0 +1,83 @@
+//! Containers' images that no registry has: built on the node, or brought there as a file.
+
+use serde_json::json;
+
+use crate::containers::{container, create, event, logs, phase, pod, wait};
+use crate::harness::{Cluster, Docker, Options, unique};
+use crate::tests;
+
+tests! {
+    an_image_that_was_built_on_the_node_runs_by_its_name_alone: [Kubectl, Docker],
+    what_docker_saved_is_an_image_once_it_is_imported: [Kubectl, Docker],
+}
+
+#[track_caller]
+fn up(docker: &Docker) -> Cluster {
+    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+    Cluster::with(&Options { arguments: &arguments, memory: true, ..Options::default() })
+}
+
+/// An image of the Engine, for as long as this is there.
+struct Image<'docker> {
+    docker: &'docker Docker,
+    name: String,
+}
+
+impl<'docker> Image<'docker> {
+    fn built(docker: &'docker Docker) -> Self {
+        let name = format!("coracle-test-{}", unique());
+        docker.image(&name, "echo built here");
+        Self { docker, name }
+    }
+}
+
+impl Drop for Image<'_> {
+    fn drop(&mut self) {
+        self.docker.run(&["image", "rm", "-f", &self.name]);
+    }
+}
+
+fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
+    let docker = Docker::new();
+    let (cluster, image) = (up(&docker), Image::built(&docker));
+    let never = json!({"restartPolicy": "Never"});
+    let of = |image: &str| json!({"image": image, "command": null});
+    create(&cluster, &pod("built", "", &never, &of(&image.name)));
+    let built = wait(&cluster, "built", "has succeeded", |status| phase(status, "Succeeded"));
+    assert_eq!(built["spec"]["containers"][0]["imagePullPolicy"], "Always", "as Kubernetes has it without a tag");
+    logs(&cluster, "built", |text| text == "built here\n");
+    event(&cluster, "built", &format!("Container image \"{}\" already present on machine", image.name));
+
+    create(&cluster, &pod("absent", "", &never, &of("localhost:1/absent")));
+    wait(&cluster, "absent", "has no image", |status| {
+        container(status)["state"]["waiting"]["reason"] == "ImagePullBackOff"
+    });
+    event(&cluster, "absent", "`docker build -t localhost:1/absent .`");
+}
+
+fn what_docker_saved_is_an_image_once_it_is_imported() {
+    let docker = Docker::new();
+    let (cluster, saved) = (up(&docker), Image::built(&docker));
+    let file = cluster.path("saved.tar").to_string_lossy().into_owned();
+    docker.run(&["save", "-o", &file, &saved.name]).ok();
+    docker.run(&["image", "rm", "-f", &saved.name]).ok();
+    let imported = Image { docker: &docker, name: format!("example.com/{}:v2", saved.name) };
+    let told = cluster.coracle(&["image", "import", &imported.name, &file]).ok();
+    assert!(told.starts_with(&format!("image {} imported (sha256:", imported.name)), "{told}");
+    create(
+        &cluster,
+        &pod(
+            "imported",
+            "",
+            &json!({"restartPolicy": "Never"}),
+            &json!({"image": imported.name, "imagePullPolicy": "Always", "command": null}),
+        ),
+    );
+    wait(&cluster, "imported", "has succeeded", |status| phase(status, "Succeeded"));
+    logs(&cluster, "imported", |text| text == "built here\n");
+
+    let name = "example.com/damaged:v1";
+    cluster.write("damaged.tar", &format!("{:257}ustar{:250}", "", ""));
+    let why = cluster.coracle(&["image", "import", name, "damaged.tar"]).fails();
+    assert!(why.contains("cannot import damaged.tar: "), "{why}");
+}

@@ -1,0 +1,78 @@
+//! Containers of a process that may not change its machine's network: a helper on Docker Engine does it, and goes with the process.
+
+use std::process::Command;
+
+use crate::harness::{Cluster, Docker, Engine, Hosts, Ran, eventually, program};
+use crate::tests;
+
+tests! {
+    without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv")],
+}
+
+const APPLICATION: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec: {terminationGracePeriodSeconds: 1, containers: [
+  {name: main, image: coracle.test/busybox:1, command: [sh, -c, 'hostname > /tmp/index.html; exec httpd -f -p 8080 -h /tmp']}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: shop}
+spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: client}
+spec: {terminationGracePeriodSeconds: 1, containers: [
+  {name: main, image: coracle.test/busybox:1, command: [sleep, '100000']}]}
+";
+
+/// The program with all rights of root's but the one to change networks.
+fn unprivileged(cluster: &Cluster) -> Command {
+    let program = program(cluster.directory());
+    let mut command = Command::new("setpriv");
+    command.args(["--bounding-set", "-net_admin", "--inh-caps", "-net_admin"]).arg(program.get_program());
+    for (name, value) in program.get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command
+}
+
+fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its_process() {
+    let hosts = Hosts::new(1);
+    let engine = Engine::new(Some(hosts.name(0)));
+    let docker = Docker::at(&engine.host());
+    let mut cluster = Cluster::elsewhere();
+    let up = ["up", "--name", &docker.node, "--docker", docker.socket(), "--host-network", "auto"];
+    cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &up);
+    assert!(!cluster.output().contains("it takes root"), "{}", cluster.output());
+    cluster.write("application.yaml", APPLICATION);
+    let kubectl = |arguments: &[&str]| hosts.run_on(0, &cluster, &[&["kubectl"], arguments].concat());
+    kubectl(&["apply", "-f", "application.yaml"]).ok();
+    kubectl(&["wait", "pod/web", "pod/client", "--for=condition=Ready", "--timeout=80s"]).ok();
+    eventually("a container reaches a Service by its name", || {
+        let ran = kubectl(&["exec", "client", "--", "wget", "-q", "-O-", "http://shop/"]);
+        if ran.code == Some(0) && ran.stdout == "web\n" { Ok(()) } else { Err(ran) }
+    });
+    let helpers = || docker.run(&["ps", "-aq", "--filter", "name=coracle_HOST_NETWORK"]).ok();
+    assert_eq!(helpers().lines().count(), 1);
+
+    let is_clean = || {
+        let tables: Ran = hosts.exec(0, &["nft", "list", "tables"]);
+        let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]);
+        let is_clean = !tables.stdout.contains("coracle") && !routes.stdout.contains("dev lo") && helpers().is_empty();
+        if is_clean { Ok(()) } else { Err((tables, routes, helpers())) }
+    };
+    assert!(is_clean().is_err());
+    cluster.signal("KILL");
+    eventually("nothing of the host's network is left behind a killed process", is_clean);
+
+    cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &up);
+    eventually("the helper is there again", || if is_clean().is_err() { Ok(()) } else { Err("it is not") });
+    assert!(cluster.signal("INT").success());
+    eventually("nothing is left behind one that ends in order", is_clean);
+}
