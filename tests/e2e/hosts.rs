@@ -232,6 +232,15 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
 
 fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() {
     let mut machines = Machines::up();
+    let here = r#"--overrides={"spec":{"nodeName":"host-2"}}"#;
+    machines.kubectl(2, &format!("run here --image=coracle.dev/examples/web:v1 --restart=Never {here}"));
+    let has_log = |machines: &Machines| {
+        eventually("the log of a pod of this machine is shown", || {
+            let ran = machines.hosts.run_on(2, &machines.members[2], &["logs", "here"]);
+            if ran.stdout.contains("express-api v1 is starting") { Ok(()) } else { Err(ran) }
+        });
+    };
+    has_log(&machines);
     machines.write_through(0, "known");
     eventually("the write is everywhere", || if machines.has(2, "known") { Ok(()) } else { Err(()) });
     let run = |machines: &Machines, command: &[&str]| machines.hosts.run_on(2, &machines.members[2], command);
@@ -245,9 +254,12 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
         });
         let refused = run(machines, &change);
         assert!(refused.fails().contains("host-0, host-1 do not answer"), "the rest is refused with a reason");
+        assert!(run(machines, &["kubectl", "get", "--raw", "/readyz"]).fails().contains("quorum failed"));
+        assert_eq!(run(machines, &["kubectl", "get", "--raw", "/livez"]).ok(), "ok");
     };
     machines.hosts.plug(2, false);
     check(&machines);
+    has_log(&machines);
     // A start in this state goes on to wait for the others, and answers all the same.
     machines.members[2].signal("INT");
     let program = machines.hosts.on(2, &crate::harness::program(machines.members[2].directory()));

@@ -40,6 +40,7 @@ mod registry;
 mod rollout;
 mod services;
 mod sessions;
+mod starts;
 mod terminals;
 mod top;
 mod upgrade;
@@ -82,6 +83,7 @@ fn main() -> ExitCode {
         rollout::TESTS,
         services::TESTS,
         sessions::TESTS,
+        starts::TESTS,
         terminals::TESTS,
         top::TESTS,
         upgrade::TESTS,

@@ -98,7 +98,10 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     let plane = Arc::clone(&member.process.data_plane);
     let opens = if site.is_single() { Opens::Always } else { Opens::WhileLeading };
     if let Some(address) = settings.node_ports() {
-        member.spawn("the ports of Services", services::serve(Arc::clone(&plane), address, opens));
+        member.spawn(
+            "the ports of Services",
+            services::serve(Arc::clone(&plane), address, opens, Arc::clone(&site.open_ports)),
+        );
     }
     let options = settings.ingress;
     if options.http.is_some() || options.https.is_some() {

@@ -123,6 +123,21 @@ async fn serve(
     audited.ended(answered).await
 }
 
+/// The answer of a health endpoint while a check fails that only the driver can make. Anonymous clients read the text, so it has no details.
+fn failed_check(process: &Process, path: &str) -> Option<String> {
+    let endpoint = path.trim_matches('/');
+    let failed = match endpoint {
+        "healthz" | "livez" | "readyz"
+            if process.shutdown.is_cancelled() && process.program.failure.get().is_some() =>
+        {
+            "tasks failed: this member stops, and its log says why"
+        }
+        "readyz" if process.standing.quorum.why().is_some() => "quorum failed: this member reaches no majority",
+        _ => return None,
+    };
+    Some(format!("[-]{failed}\n{endpoint} check failed\n"))
+}
+
 async fn answer(
     process: &Arc<Process>,
     parts: &mut Parts,
@@ -130,6 +145,9 @@ async fn answer(
     body: Body,
     audited: &mut Audited,
 ) -> Result<Response<Body>, Status> {
+    if let Some(failed) = failed_check(process, &path) {
+        return Ok(body::plain(coracle_api::Response::text(500, failed)));
+    }
     let counted = parts.extensions.get::<Outside>().is_some() && !is_always_answered(&path);
     let turn = if counted { Some(process.access.requests.take(&user.name).await?) } else { None };
     let client = user.name.clone();
@@ -427,5 +445,17 @@ mod tests {
         let pairs = query("labelSelector=app%3Dweb%2Ctier+in+(a)&watch&bad=%zz");
         assert_eq!(pairs, [("labelSelector".into(), "app=web,tier in (a)".into()), ("watch".into(), String::new())]);
         assert_eq!(decode_path("/api/v1/a%2Bb+c").unwrap(), "/api/v1/a+b+c");
+    }
+
+    #[tokio::test]
+    async fn a_member_that_lost_a_task_is_not_healthy() {
+        let cluster = Cluster::builder().nodes(0).start().await.unwrap();
+        let ask = outside(&cluster, "monitor");
+        assert_eq!(ask("/healthz").await.status(), 200);
+        cluster.process().fail("a defect ended the node".into());
+        for path in ["/healthz", "/livez", "/readyz"] {
+            assert_eq!(ask(path).await.status(), 500, "{path}");
+        }
+        cluster.shutdown().await;
     }
 }

@@ -19,6 +19,7 @@ use coracle_network::dialer::Turns;
 use coracle_network::dns::Upstream;
 #[cfg(target_os = "linux")]
 use coracle_network::host_network::Hands;
+use coracle_network::services::OpenPorts;
 use coracle_raft::{Config, MemberId};
 use coracle_store::{Store, StoreOptions};
 use tokio::net::TcpListener;
@@ -68,6 +69,7 @@ pub(crate) struct Site {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
+    pub(crate) open_ports: Arc<OpenPorts>,
     /// What members of an in-memory cluster keep while they are stopped.
     pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
     /// The address of each member of this process, once it had one: it comes back to it.
@@ -113,14 +115,10 @@ impl Site {
         Ok(())
     }
 
-    /// The address of a member's node, where others reach it.
+    /// The address of a member's node: its node ports are open there. `None` where the member has no socket, or its machine no network.
     #[cfg(feature = "wasm")]
     pub(crate) fn node_address(&self, id: MemberId) -> Option<IpAddr> {
         let listening = *self.addresses.read().expect("nothing panics while it holds the lock").get(&id)?;
-        if self.peers.network().is_none() {
-            // No other machine asks for it. Node ports are open where the member listens on this one.
-            return Some(listening.ip()).filter(IpAddr::is_loopback);
-        }
         let told = crate::presence::told_of(listening).into_iter().next()?;
         told.parse().ok().map(|address: SocketAddr| address.ip())
     }
@@ -262,6 +260,7 @@ impl Member {
             program: Program {
                 orders: site.orders.0.clone(),
                 is_single: site.is_single(),
+                open_ports: Arc::clone(&site.open_ports),
                 failure: Arc::clone(&site.failure),
                 shutdown: site.shutdown.clone(),
             },
@@ -331,7 +330,7 @@ impl Member {
 }
 
 /// Runs a task in a task of its own, and reports the defect that ended it.
-async fn watched(name: &str, task: impl Future<Output = ()> + Send + 'static, fail: impl FnOnce(String)) {
+pub(crate) async fn watched(name: &str, task: impl Future<Output = ()> + Send + 'static, fail: impl FnOnce(String)) {
     if let Err(error) = tokio::spawn(task).await
         && error.is_panic()
     {

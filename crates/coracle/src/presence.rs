@@ -72,7 +72,7 @@ impl Presence {
                 self.addresses = addresses;
                 renewed = tokio::time::Instant::now();
                 self.renew();
-                if moved && self.network.is_some() {
+                if moved {
                     process.node_address.send_replace(self.addresses.first().copied());
                 }
             }
@@ -146,7 +146,8 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     if !listening.is_unspecified() {
         return vec![listening];
     }
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    interfaces.retain(|interface| !is_for_containers(&interface.name));
     let first = outgoing();
     // A bridge that leads outside has the address that packets leave from. Any other one joins containers or virtual machines of this machine.
     let leads_outside = |interface: &if_addrs::Interface| Some(interface.ip()) == first || !is_bridge(&interface.name);
@@ -166,6 +167,14 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     addresses.sort_by_key(|address| (Some(*address) != first, address.is_ipv6()));
     addresses.truncate(ADDRESSES_MAX);
     addresses
+}
+
+/// Whether Docker Engine made an interface, for Coracle or for other users. No other machine reaches its address, which goes with the containers.
+fn is_for_containers(interface: &str) -> bool {
+    let has_id = |prefix, digits| {
+        interface.strip_prefix(prefix).is_some_and(|id| id.len() == digits && id.bytes().all(|b| b.is_ascii_hexdigit()))
+    };
+    interface.starts_with("docker") || has_id("coracle", 8) || has_id("br-", 12)
 }
 
 /// Whether an interface joins others of this machine: Linux says so, and macOS names them so.

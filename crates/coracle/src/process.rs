@@ -13,6 +13,7 @@ use coracle_base::{Now, Rng};
 use coracle_disk::{BackupPieces, BackupSource};
 use coracle_engine::{may_prove_itself, needs_read};
 use coracle_network::DataPlane;
+use coracle_network::services::OpenPorts;
 use coracle_raft::MemberId;
 use coracle_store::{Applied, Refused, Transaction, View};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -97,6 +98,8 @@ pub(crate) struct Program {
     pub(crate) orders: mpsc::Sender<Order>,
     /// Whether it has one member.
     pub(crate) is_single: bool,
+    /// The ports that its members hold for Services.
+    pub(crate) open_ports: Arc<OpenPorts>,
     /// Why a member could not go on, the first of them.
     pub(crate) failure: Arc<OnceLock<String>>,
     /// Cancelled when every member stops.

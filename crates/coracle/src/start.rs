@@ -103,6 +103,7 @@ pub(crate) async fn start(options: ClusterBuilder) -> Result<Cluster, Error> {
         nodes: Arc::default(),
         images: Arc::default(),
         logs: Arc::default(),
+        open_ports: Arc::default(),
         disks: Mutex::default(),
         addresses: RwLock::new(addresses),
         seat,
@@ -278,4 +279,23 @@ fn other_cluster(directory: &DataDirectory) -> String {
 fn random_seed() -> Result<u64, Error> {
     let token = random_token()?;
     u64::from_str_radix(&token[..16], 16).map_err(|_| Error::randomness())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_first_start_waits_for_the_service_of_the_dns_because_nodes_read_its_address_once() {
+        let cluster = Cluster::builder().nodes(0).start().await.unwrap();
+        let mut store = Store::restore(StoreOptions::default(), &cluster.process().view().snapshot()).unwrap();
+        assert!(is_bootstrapped(&store.view()));
+        let writes = vec![Write::Delete { key: ObjectKey::new(SERVICES, "kube-system", "kube-dns") }];
+        let transactions = vec![Transaction { writes, ..Transaction::default() }];
+        store.apply(1, &Entry { time: cluster.process().now().wall, transactions });
+        assert!(!is_bootstrapped(&store.view()));
+        cluster.shutdown().await;
+    }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
@@ -36,16 +36,49 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const COMPONENT: &str = "coracle-node-ports";
 
 /// Opens the ports of Services on an address of this machine, and serves them until the member stops.
-pub fn serve(plane: Arc<DataPlane>, address: IpAddr, opens: Opens) -> impl Future<Output = ()> + Send {
-    Ports::new(plane, address, opens).run()
+pub fn serve(
+    plane: Arc<DataPlane>,
+    address: IpAddr,
+    opens: Opens,
+    open: Arc<OpenPorts>,
+) -> impl Future<Output = ()> + Send {
+    Ports::new(plane, address, opens, open).run()
+}
+
+/// The ports of this machine that the members of a process hold for Services. A connection cannot tell them from the ports of other programs.
+#[derive(Debug, Default)]
+pub struct OpenPorts(Mutex<Vec<Weak<Open>>>);
+
+impl OpenPorts {
+    /// The TCP ports that are open now.
+    pub fn tcp(&self) -> BTreeSet<u16> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let doors = all.iter().filter_map(Weak::upgrade).map(|open| open.door);
+        doors.filter(|door| door.protocol == Protocol::Tcp).map(|door| door.port).collect()
+    }
+
+    fn add(&self, open: Open) -> Arc<Open> {
+        let open = Arc::new(open);
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&open));
+        open
+    }
+}
+
+/// An open port. Its listener and its connections close with the value.
+#[derive(Debug)]
+struct Open {
+    door: Door,
+    _closes: DropGuard,
 }
 
 /// A port that is wanted.
 #[derive(Debug)]
 struct Slot {
     behind: Behind,
-    /// Closes the listener and its connections when it is dropped; `None` while the port cannot be had.
-    open: Option<DropGuard>,
+    /// `None` while the port cannot be had.
+    open: Option<Arc<Open>>,
 }
 
 #[derive(Debug)]
@@ -54,15 +87,16 @@ struct Ports {
     address: IpAddr,
     opens: Opens,
     slots: BTreeMap<Door, Slot>,
+    open: Arc<OpenPorts>,
     /// The services that were told that another has their port.
     clashed: BTreeSet<(Door, ObjectKey)>,
     reporter: Reporter,
 }
 
 impl Ports {
-    fn new(plane: Arc<DataPlane>, address: IpAddr, opens: Opens) -> Self {
+    fn new(plane: Arc<DataPlane>, address: IpAddr, opens: Opens, open: Arc<OpenPorts>) -> Self {
         let reporter = Reporter::new(&plane, COMPONENT);
-        Self { plane, address, opens, slots: BTreeMap::new(), clashed: BTreeSet::new(), reporter }
+        Self { plane, address, opens, slots: BTreeMap::new(), open, clashed: BTreeSet::new(), reporter }
     }
 
     async fn run(mut self) {
@@ -123,7 +157,7 @@ impl Ports {
         }
     }
 
-    async fn open(&self, door: Door, behind: &Behind) -> std::io::Result<DropGuard> {
+    async fn open(&self, door: Door, behind: &Behind) -> std::io::Result<Arc<Open>> {
         let closed = self.plane.shutdown.child_token();
         let address = SocketAddr::new(door.address, door.port);
         let plane = Arc::clone(&self.plane);
@@ -141,7 +175,7 @@ impl Ports {
                 }
             }
         }
-        Ok(closed.drop_guard())
+        Ok(self.open.add(Open { door, _closes: closed.drop_guard() }))
     }
 
     /// Says once that a port cannot be had.

@@ -25,7 +25,17 @@ const DRAIN_WAIT: Duration = Duration::from_secs(10);
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
 /// Keeps the connection, and tells what happens, until the runtime goes. `looked` is told once the Engine was looked for.
+///
+/// After a defect the watch starts again: without the watch the node would hear of no container's end.
 pub(crate) async fn keep(shared: Arc<Shared>, looked: watch::Sender<bool>) {
+    while tokio::spawn(stay_connected(Arc::clone(&shared), looked.clone())).await.is_err_and(|end| end.is_panic()) {
+        tracing::error!("a defect ended the watch over Docker Engine, which starts again");
+        shared.doubt(None);
+        pause().await;
+    }
+}
+
+async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
     let mut told: Option<Result<String, String>> = None;
     let mut swept = false;
     loop {

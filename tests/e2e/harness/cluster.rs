@@ -62,6 +62,12 @@ impl Cluster {
         Self { user: User::new(), address: Address::claim(), process: None, memory: false }
     }
 
+    /// The same place for a cluster that keeps nothing.
+    pub(crate) fn in_memory(mut self) -> Self {
+        self.memory = true;
+        self
+    }
+
     /// A process of its own that joins the cluster of this one.
     #[track_caller]
     pub(crate) fn joined(&self, token: &str, arguments: &[&str]) -> Self {

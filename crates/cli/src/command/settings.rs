@@ -15,6 +15,9 @@ const NAMES: [(&str, &str); 4] = [
     ("voter-silence", "voterSilenceSeconds"),
     ("deny-service-external-ips", "denyServiceExternalIPs"),
 ];
+/// The note for a user that changes the toleration of pods.
+pub(super) const TOLERATIONS_STAY: &str =
+    "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them";
 const PATH: &str = "/coracle/v1/settings";
 
 pub(crate) async fn run(asked: Settings) -> Result<()> {
@@ -35,9 +38,7 @@ pub(crate) async fn run(asked: Settings) -> Result<()> {
         say(&format!("{name:<27}{}{unit}", settings[field]));
     }
     if asked.pod_toleration.is_some() {
-        note(
-            "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them",
-        );
+        note(TOLERATIONS_STAY);
     }
     Ok(())
 }

@@ -16,14 +16,11 @@ use crate::descriptions;
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::progress;
-use crate::terminal::say;
+use crate::terminal::{note, say};
 
 /// How often, and how far apart, a node port is looked at before it counts as closed.
 const PORT_TRIES: u32 = 20;
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The reason of the Event by which a Service says that its node port could not be opened.
-const NODE_PORT_FAILED: &str = "FailedToOpenNodePort";
 
 /// How this machine joins a cluster that others have.
 #[derive(Debug)]
@@ -155,6 +152,9 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
     }
     if let Some(toleration) = up.pod_toleration {
         builder = builder.pod_toleration(Duration::from_secs(toleration));
+        if last.is_some() {
+            note(super::settings::TOLERATIONS_STAY);
+        }
     }
     if let Some(deny) = up.deny_service_external_ips {
         builder = builder.deny_service_external_ips(deny);
@@ -471,29 +471,16 @@ fn title(object: &Value) -> String {
     }
 }
 
-/// Whether a node port is the Service's: the port answers, and no Event says that another program has it. Node ports are opened a moment after
-/// their Services are there.
-async fn is_open(connection: &Connection, service: &Value, address: SocketAddr) -> bool {
+/// Whether the cluster holds a node port on this machine. A member opens the port a moment after the Service is there.
+async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     for _ in 0..PORT_TRIES {
-        let answers = tokio::net::TcpStream::connect(address).await.is_ok();
-        if answers && !is_taken(connection, service, address.port()).await {
-            return true;
+        let open = connection.get("/coracle/v1/ports").await?;
+        if open["tcp"].as_array().is_some_and(|ports| ports.contains(&port.into())) {
+            return Ok(true);
         }
         tokio::time::sleep(PORT_INTERVAL).await;
     }
-    false
-}
-
-/// Whether the newest Events of a Service say that its node port could not be opened.
-async fn is_taken(connection: &Connection, service: &Value, port: u16) -> bool {
-    let uid = service["metadata"]["uid"].as_str().unwrap_or_default();
-    let namespace = service["metadata"]["namespace"].as_str().unwrap_or_default();
-    let path = format!(
-        "/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid},reason%3D{NODE_PORT_FAILED}"
-    );
-    let events = connection.get(&path).await.unwrap_or_default();
-    let says = |event: &Value| event["message"].as_str().is_some_and(|message| message.contains(&format!(" {port} ")));
-    events["items"].as_array().into_iter().flatten().any(says)
+    Ok(false)
 }
 
 /// Says how to reach what runs beside this server.
@@ -502,11 +489,11 @@ async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Pat
     let host = own.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |own| own.ip());
     let services = connection.get("/api/v1/services").await?;
     for service in services["items"].as_array().into_iter().flatten() {
-        for port in service["spec"]["ports"].as_array().into_iter().flatten() {
+        for port in service["spec"]["ports"].as_array().into_iter().flatten().filter(|port| port["protocol"] == "TCP") {
             if let Some(node_port) = port["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()) {
                 let address = SocketAddr::new(host, node_port);
                 let name = service["metadata"]["name"].as_str().unwrap_or_default();
-                if is_open(connection, service, address).await {
+                if is_open(connection, node_port).await? {
                     say(&format!("Service {name}: http://{address}"));
                 } else {
                     say(&format!(

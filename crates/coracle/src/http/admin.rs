@@ -69,6 +69,7 @@ pub(super) async fn serve(
             process.images.remove(&name(parts)?)?;
             Ok(json_response(&json!({})))
         }
+        ("/coracle/v1/ports", &Method::GET) => Ok(json_response(&json!({ "tcp": process.program.open_ports.tcp() }))),
         ("/coracle/v1/members", &Method::GET) => Ok(json_response(&members(process).await)),
         ("/coracle/v1/members/transfer-leader", &Method::POST) => {
             transfer_lead(process, parts).await?;
@@ -253,7 +254,7 @@ async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> 
     }
     let shutdown = http::Request::post("/coracle/v1/shutdown").body(());
     let (mut parts, ()) = shutdown.map_err(|error| Status::internal(error.to_string()))?.into_parts();
-    network.pass_on(member.id, user, &mut parts, Body::empty()).await
+    network.pass_on(member.id, user, &mut parts, Body::empty(), None).await
 }
 
 /// Has the program do something with a member of its own.

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
 use super::News;
+use crate::member::watched;
 use crate::process::Process;
 
 /// The writes that may wait: a burst of a full node's pods, twice over.
@@ -30,14 +31,16 @@ impl EventWriter {
     pub(super) fn start(process: Arc<Process>, news: mpsc::UnboundedSender<News>, node: &str) -> Self {
         let (queue, mut waiting) = mpsc::channel(QUEUE_MAX);
         let node = node.to_owned();
-        tokio::spawn(async move {
+        let member = Arc::clone(&process);
+        let writing = async move {
             let mut taken = Vec::new();
             while waiting.recv_many(&mut taken, WAVE_MAX).await > 0 {
                 for wave in waves(std::mem::take(&mut taken)) {
                     join_all(wave.into_iter().map(|write| put(&process, &news, &node, write))).await;
                 }
             }
-        });
+        };
+        tokio::spawn(watched("the writer of a node's Events", writing, move |why| member.fail(why)));
         Self { queue }
     }
 

@@ -27,6 +27,7 @@ use super::credentials::{self, CONTROL, Credentials};
 use super::frame;
 use super::roster::{Roster, Verdict};
 use crate::brain::Message;
+use crate::member::watched;
 use crate::process::Process;
 
 /// The version of what is said on a connection; members with others talk to each other in the older one's.
@@ -286,7 +287,12 @@ impl Network {
         let (queue, messages) = mpsc::channel(QUEUE_MAX);
         let link = Link { queue, state: Arc::default() };
         let work = Arc::clone(self).keep_connected(to, messages, Arc::clone(&link.state));
-        self.control().spawn(work);
+        let network = Arc::clone(self);
+        self.control().spawn(watched("the connection to another member", work, move |why| {
+            if let Some(process) = network.process() {
+                process.fail(why);
+            }
+        }));
         links.insert(to, link.clone());
         Some(link)
     }

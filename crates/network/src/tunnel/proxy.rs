@@ -1,7 +1,6 @@
 //! Requests that the API server passes on to a pod or a service, bodies streamed both ways.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 

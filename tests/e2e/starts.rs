@@ -1,0 +1,123 @@
+//! The addresses, contexts and tokens that a start chooses, and the advice that it prints.
+
+use std::net::TcpListener;
+
+use crate::harness::{Cluster, Hosts, Options, eventually, program};
+use crate::tests;
+
+tests! {
+    a_cluster_that_began_on_loopback_invites_to_its_new_address_with_one_token: [Namespaces],
+    a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens: [Kubectl, Namespaces, Program("curl")],
+    a_node_does_not_take_the_address_of_a_bridge_of_containers: [Kubectl, Namespaces],
+    a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service: [],
+    a_new_toleration_comes_with_a_note_about_the_pods_that_exist: [],
+    commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
+    a_pull_without_a_configuration_of_docker_warns_of_nothing: [Kubectl],
+}
+
+const NODE_ADDRESS: [&str; 4] =
+    ["kubectl", "get", "nodes", "-ojsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}"];
+const SERVICE: &str = include_str!("../../examples/web/service.yaml");
+
+/// Runs `coracle up` on the first host.
+fn up_on(hosts: &Hosts, cluster: &mut Cluster, arguments: &[&str]) {
+    let program = hosts.on(0, &program(cluster.directory()));
+    cluster.run_program(program, &[&["up"], arguments].concat());
+}
+
+fn node_address(hosts: &Hosts, cluster: &Cluster) -> String {
+    eventually("the node has an address", || {
+        let ran = hosts.run_on(0, cluster, &NODE_ADDRESS);
+        if ran.code == Some(0) && !ran.stdout.is_empty() { Ok(ran.stdout) } else { Err(ran) }
+    })
+}
+
+fn a_cluster_that_began_on_loopback_invites_to_its_new_address_with_one_token() {
+    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    up_on(&hosts, &mut cluster, &[]);
+    assert!(!cluster.output().contains("coracle join"), "{}", cluster.output());
+    let created = hosts.run_on(0, &cluster, &["token", "create"]);
+    assert!(created.stderr.contains("no other machine reaches this cluster yet"), "{created:?}");
+    let [first, second] = [(); 2].map(|()| {
+        cluster.signal("INT");
+        up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
+        cluster.output().lines().find(|line| line.contains("--token")).unwrap_or_default().trim().to_owned()
+    });
+    assert!(first.starts_with("coracle join 10.77.0.1:6443 --token "), "{first}");
+    assert_eq!(second, first, "a start uses the valid token again");
+    assert_eq!(hosts.run_on(0, &cluster, &["token", "create"]).stderr, "");
+}
+
+fn a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens() {
+    let hosts = Hosts::new(1);
+    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/web");
+    for (listen, expected) in [("127.0.0.1", "127.0.0.1"), ("10.77.0.1", "10.77.0.1"), ("0.0.0.0", "10.77.0.1")] {
+        let mut cluster = Cluster::elsewhere().in_memory();
+        up_on(&hosts, &mut cluster, &["--listen", &format!("{listen}:6443"), "-f", example]);
+        assert_eq!(node_address(&hosts, &cluster), expected, "at {listen}");
+        eventually("the node port answers", || {
+            let ran = hosts.exec(0, &["curl", "-sm5", "--noproxy", "*", &format!("http://{expected}:30080")]);
+            if ran.stdout.contains("Hello from express-api") { Ok(()) } else { Err(ran) }
+        });
+        let endpoints = hosts.run_on(0, &cluster, &["kubectl", "get", "endpoints", "kubernetes"]).ok();
+        assert!(endpoints.contains("10.43.0.1:443"), "at {listen}: {endpoints}");
+    }
+}
+
+fn a_node_does_not_take_the_address_of_a_bridge_of_containers() {
+    let hosts = Hosts::new(1);
+    let ip = |arguments: &str| hosts.exec(0, &arguments.split(' ').collect::<Vec<_>>()).ok();
+    ip("ip link add coracle0a2a0000 up type bridge");
+    ip("ip addr add 10.42.0.129/25 dev coracle0a2a0000");
+    for expected in ["10.77.0.1", "127.0.0.1"] {
+        let mut cluster = Cluster::elsewhere();
+        up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
+        assert_eq!(node_address(&hosts, &cluster), expected);
+        // The second machine is a laptop without a network.
+        ip("ip addr flush dev eth0");
+    }
+}
+
+fn a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service() {
+    let mut cluster = Cluster::elsewhere();
+    let other = TcpListener::bind((cluster.ip(), 30080)).expect("the address is this test's");
+    cluster.write("service.yaml", SERVICE);
+    let (listen, manifest) = (format!("{}:0", cluster.ip()), cluster.path("service.yaml"));
+    cluster.start(&["--listen", &listen, "-f", &manifest.to_string_lossy()]);
+    assert!(cluster.output().contains("node port 30080 is not open here"), "{}", cluster.output());
+    drop(other);
+    cluster.signal("INT");
+    cluster.start(&[]);
+    assert!(cluster.output().contains(&format!("http://{}:30080", cluster.ip())), "{}", cluster.output());
+}
+
+fn a_new_toleration_comes_with_a_note_about_the_pods_that_exist() {
+    const NOTE: &str = "pods that exist keep the toleration";
+    let mut cluster = Cluster::with(&Options { arguments: &["--pod-toleration", "9s"], ..Options::default() });
+    assert!(!cluster.output().contains(NOTE), "a new cluster has no pods");
+    assert!(cluster.coracle(&["settings", "--pod-toleration", "8s"]).stderr.contains(NOTE));
+    cluster.signal("INT");
+    cluster.start(&["--pod-toleration", "7s"]);
+    assert!(cluster.output().contains(NOTE), "{}", cluster.output());
+}
+
+fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
+    let mut cluster = Cluster::up();
+    // The commands below name no directory, so the data has to be in its usual place.
+    let usual = cluster.path(".local/share");
+    std::fs::create_dir_all(&usual).expect("a folder is made");
+    std::os::unix::fs::symlink(cluster.data_dir(), usual.join("coracle")).expect("a link is made");
+    cluster.write("kubeconfig", "apiVersion: v1\nkind: Config\n");
+    assert!(cluster.coracle(&["members"]).ok().contains("leader"));
+    assert_eq!(cluster.coracle(&["down"]).ok(), "The cluster is stopped.\n");
+    assert!(cluster.ended().success());
+}
+
+fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
+    let cluster = Cluster::up();
+    cluster.kubectl(&format!("run tool --image={}:1/tool:1", cluster.ip()));
+    cluster.wait("the pull failed", "/api/v1/namespaces/default/pods/tool", |pod| {
+        pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string()
+    });
+    assert!(!cluster.output().contains("docker"), "{}", cluster.output());
+}
