@@ -30,7 +30,7 @@ spec:
 fn the_commands_of_the_guides_work() {
     let cluster = Cluster::with(&Options { memory: true, ..Options::default() });
     for version in ["v1", "v2"] {
-        let guest = Guest::new().print(&format!("web {version}\n")).sleep(60_000);
+        let guest = Guest::new().print(&format!("web {version}\n")).sleep(3_600_000);
         cluster.import(&format!("shop/web:{version}"), &guest.wat());
     }
     creating(&cluster);

@@ -213,7 +213,9 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
         machines.hosts.exec(host, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "5353", "-j", "DROP"]).ok();
         machines.hosts.move_to(host, &elsewhere(host));
     }
-    let join = |host: usize, address: &str| machines.hosts.run_on(host, &machines.members[host], &["join", address]);
+    let join = |host: usize, address: &str| {
+        machines.hosts.run_on(host, &machines.members[host], &["join", address, "--data-dir", "data"])
+    };
     eventually("the others are missed", || {
         let ran = machines.hosts.run_on(0, &machines.members[0], &["members"]);
         if ran.stdout.contains("No member leads") { Ok(()) } else { Err(ran) }
@@ -242,7 +244,9 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     };
     has_log(&machines);
     machines.write_through(0, "known");
-    eventually("the write is everywhere", || if machines.has(2, "known") { Ok(()) } else { Err(()) });
+    // A member writes the commit index with the next entry. Only then does a start without the others show the write.
+    machines.write_through(0, "next");
+    eventually("the writes are everywhere", || if machines.has(2, "next") { Ok(()) } else { Err(()) });
     let run = |machines: &Machines, command: &[&str]| machines.hosts.run_on(2, &machines.members[2], command);
     let look = ["kubectl", "get", "configmap", "known", "--request-timeout=5s"];
     let change = ["kubectl", "create", "configmap", "alone", "--from-literal=a=b", "--request-timeout=5s"];

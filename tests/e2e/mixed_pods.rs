@@ -71,7 +71,8 @@ fn answers(cluster: &User, asker: &str, address: &str) {
     let spec = json!({"restartPolicy": "Never", "containers": [ask]});
     create(cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": asker}, "spec": spec}));
     wait(cluster, asker, "has asked", |status| phase(status, "Succeeded"));
-    assert!(cluster.kubectl(&format!("logs {asker}")).contains("mixed heard \"hello\""));
+    let log = cluster.kubectl(&format!("logs {asker}"));
+    assert!(log.contains("mixed heard \"hello\""), "{asker} printed {log:?}");
 }
 
 fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes() {

@@ -1,5 +1,6 @@
 //! Deployments roll, stall, and are rolled back.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use coracle_sim::{Mutation, Script, TestCluster};
@@ -76,10 +77,11 @@ fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
 }
 
 #[test]
-#[should_panic(expected = "rollout bounds: Deployment web has 3 pods, 2 of them available")]
 fn a_node_that_calls_containers_ready_as_soon_as_they_start_is_found_by_the_promise_of_a_rollout() {
     let wrong = TestCluster::members(1).nodes(2).seed(1).mutation(Some(Mutation::ReadyAtOnce)).build();
-    rolled(wrong, Script::exits(Duration::from_millis(200), 1), 0);
+    let rollout = AssertUnwindSafe(|| rolled(wrong, Script::exits(Duration::from_millis(200), 1), 0));
+    let failure = catch_unwind(rollout).unwrap_err().downcast::<String>().unwrap();
+    assert!(failure.contains("rollout bounds: Deployment web has 3 pods, 2 of them available"), "{failure}");
 }
 
 #[test]

@@ -55,14 +55,14 @@ impl Owner {
         }
     }
 
-    /// Whether the cluster runs now, as far as this machine tells.
-    fn runs(&self) -> bool {
+    /// Whether the cluster runs now; `None` for a directory of another user.
+    fn runs(&self) -> Option<bool> {
         match self {
             Self::DataDir(directory) => {
-                let is_hidden = directory.join("server.json").try_exists().is_err();
-                is_hidden || server_of(directory).ok().flatten().is_some_and(|server| is_running(server.pid))
+                directory.join("server.json").try_exists().ok()?;
+                Some(server_of(directory).ok().flatten().is_some_and(|server| is_running(server.pid)))
             }
-            Self::Process(pid) => is_running(*pid),
+            Self::Process(pid) => Some(is_running(*pid)),
         }
     }
 
@@ -172,31 +172,50 @@ fn alone(entry: &Entry, name: &str, user: &Value) -> Value {
 }
 
 /// The lock that kubectl takes, too, while it changes the file: a file beside it. Without it two processes lose each other's changes.
-struct Lock(PathBuf);
+///
+/// A killed process leaves the file behind. So Coracle marks its own file and also locks the folder, which the system releases with the process.
+struct Lock {
+    file: PathBuf,
+    _folder: Option<fs::File>,
+}
 
 impl Lock {
+    /// The target of the link that is Coracle's lock file.
+    const MARK: &str = "locked-by-coracle";
+
     fn take(path: &Path) -> Result<Self> {
         let what = || format!("cannot lock {}", path.display());
-        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            make_folder(folder).with_context(what)?;
-        }
-        let mut name = path.as_os_str().to_owned();
-        name.push(".lock");
-        let name = PathBuf::from(name);
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        make_folder(folder).with_context(what)?;
+        let folder = fs::File::open(folder).ok();
+        let file = path.with_added_extension("lock");
         for _ in 0..LOCK_TRIES {
-            match fs::OpenOptions::new().write(true).create_new(true).open(&name) {
-                Ok(_) => return Ok(Self(name)),
+            let has_folder = folder.as_ref().is_some_and(|folder| folder.try_lock().is_ok());
+            match Self::make(&file, has_folder) {
+                Ok(()) => return Ok(Self { file, _folder: folder }),
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => std::thread::sleep(LOCK_INTERVAL),
                 Err(error) => return Err(error).with_context(what),
             }
         }
-        bail!("{} is locked by another program; if none runs, delete {}", path.display(), name.display())
+        bail!("{} is locked by another program; if none runs, delete {}", path.display(), file.display())
+    }
+
+    /// Only the process that has locked the folder makes a marked file. If that process finds one, its maker is dead.
+    fn make(file: &Path, has_folder: bool) -> std::io::Result<()> {
+        if has_folder && fs::read_link(file).is_ok_and(|target| target == Path::new(Self::MARK)) {
+            return Ok(());
+        }
+        #[cfg(unix)]
+        if has_folder && std::os::unix::fs::symlink(Self::MARK, file).is_ok() {
+            return Ok(());
+        }
+        fs::File::create_new(file).map(drop)
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.file);
     }
 }
 
@@ -210,7 +229,8 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
     // Another user's cluster cannot be looked into. It does not run where this one has its address.
     let is_displaced =
         |name: &str| entry_in(&config, name).is_some_and(|other| other.server == entry.server && !other.is_same(entry));
-    let is_idle = |name: &str| owner_of(&config, name).is_some_and(|owner| !owner.runs()) || is_displaced(name);
+    let is_idle =
+        |name: &str| owner_of(&config, name).is_some_and(|owner| !owner.runs().unwrap_or_else(|| !is_displaced(name)));
     let mut replaced = replaced_by(&config, &context);
     if current != context && (current.is_empty() || is_idle(&current)) {
         replaced = Some(current.clone()).filter(|current| !current.is_empty());
@@ -649,5 +669,20 @@ mod tests {
         fs::write(&path, super::text_of(&entry())).unwrap();
         let own = write(&path, &other(), &kept(folder.path(), "coracle", true)).unwrap();
         assert_eq!(own, Written { context: "coracle-data".into(), current: Some(CONTEXT.into()) });
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_lock_of_a_killed_process_is_taken_over_and_that_of_kubectl_is_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let [path, lock, aside] = ["config", "config.lock", "aside"].map(|name| folder.path().join(name));
+        let held = Lock::take(&path).unwrap();
+        assert!(fs::File::create_new(&lock).is_err(), "kubectl sees the lock");
+        fs::rename(&lock, &aside).unwrap();
+        drop(held);
+        fs::rename(&aside, &lock).unwrap();
+        write(&path, &entry(), &Owner::new(None)).unwrap();
+        fs::File::create_new(&lock).unwrap();
+        assert!(Lock::make(&lock, true).is_err());
     }
 }

@@ -35,6 +35,8 @@ const INPUTS_PER_ROUND: usize = 512;
 pub(crate) enum Message {
     /// A transaction, and where its outcome goes.
     Submit(Transaction, oneshot::Sender<Settled>),
+    /// The member reaches no majority.
+    CutOff,
     /// A request must see everything that was acknowledged before it: whether it can.
     Read(oneshot::Sender<bool>),
     /// The answer to a request of the control plane.
@@ -195,6 +197,7 @@ impl Brain {
 
     fn take(&mut self, message: Message) {
         let input = match message {
+            Message::CutOff => Input::CutOff,
             Message::Submit(transaction, reply) => {
                 let id = ProposalId(self.waits.next_proposal);
                 self.waits.next_proposal += 1;

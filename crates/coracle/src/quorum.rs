@@ -13,6 +13,7 @@ use coracle_store::View;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::brain::Message;
 use crate::peers::Network;
 use crate::process::{Answer, Process};
 
@@ -111,6 +112,10 @@ impl Quorum {
                     }
                     changed
                 });
+                if looks == LOOKS {
+                    // A write whose client has heard of the loss must not go to the next leader.
+                    let _ = process.brain.send(Message::CutOff).await;
+                }
                 let _ = timeout(LOOK_EVERY, group.changed()).await;
             }
         };
@@ -123,8 +128,8 @@ impl Quorum {
 
 /// The voters that do not answer, when those that do are no majority.
 fn missing(network: &Network, voters: &[MemberId]) -> Vec<MemberId> {
-    let is_there = |voter: &&MemberId| **voter != network.me && !network.reaches(**voter);
-    let missing: Vec<MemberId> = voters.iter().filter(is_there).copied().collect();
+    let is_away = |voter: &&MemberId| **voter != network.me && !network.reaches(**voter);
+    let missing: Vec<MemberId> = voters.iter().filter(is_away).copied().collect();
     if (voters.len() - missing.len()) * 2 > voters.len() { Vec::new() } else { missing }
 }
 

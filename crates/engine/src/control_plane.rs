@@ -257,6 +257,7 @@ impl ControlPlane {
                 }
             }
             Input::Heartbeat(node) => self.heartbeats(now, vec![node], out),
+            Input::CutOff => self.give_up_waiting(&Settled::NotLeader, out),
             Input::ClockJumped => {
                 if let Some(leader) = &mut self.leader {
                     leader.clock_jumped(&self.view, now);

@@ -89,6 +89,8 @@ pub enum Input {
     /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since the last step: the machine
     /// slept, or its clock was set. Nothing counts as missed for that time.
     ClockJumped,
+    /// The member reaches no majority, and its driver answers clients with that. Transactions that still wait for a leader are given up.
+    CutOff,
     /// The snapshot that was asked for last could not be saved: the next one is when the log has grown again.
     SnapshotFailed,
     /// A snapshot of the state at this index is durable.

@@ -132,7 +132,7 @@ fn say_whom_it_waits_for(data_dir: Option<&Path>) {
         say("Waiting for the other members: more than half of those that vote must run.");
         return;
     }
-    say(&format!("Waiting for other members, more than half of those that vote must run: {}.", members.join(", ")));
+    say(&format!("Waiting for the other members, more than half of those that vote must run: {}.", members.join(", ")));
     say(
         "Members that moved are found on the same network. If they are not, run here: coracle join ADDRESS:PORT, of any of them.",
     );

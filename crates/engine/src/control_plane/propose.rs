@@ -136,9 +136,7 @@ impl ControlPlane {
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.pending.is_empty() && self.raft.disk_hangs(now) {
             // Nothing could be answered: who waits here can try another member, and nobody's memory is held meanwhile.
-            for pending in std::mem::take(&mut self.pending).waiting {
-                give_up(pending.origin, Settled::Busy, out);
-            }
+            self.give_up_waiting(&Settled::Busy, out);
         }
         if self.leading.is_some() {
             self.pack(now, out);
@@ -147,6 +145,13 @@ impl ControlPlane {
         }
         self.forwards.expire(now.mono);
         out.extend(self.forwards.take_settled().into_iter().map(|(id, settled)| Output::Settled(id, settled)));
+    }
+
+    /// Settles every transaction that is in no entry yet.
+    pub(super) fn give_up_waiting(&mut self, settled: &Settled, out: &mut Vec<Output>) {
+        for pending in std::mem::take(&mut self.pending).waiting {
+            give_up(pending.origin, settled.clone(), out);
+        }
     }
 
     /// Puts what waits into one entry: while a batch is being made durable the next one fills.

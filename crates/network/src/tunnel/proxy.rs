@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{ObjectKey, Reason, Status};
 use coracle_node::runtime::ByteStream;
@@ -165,7 +165,7 @@ pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
     let mut there = std::pin::pin!(one_way(&mut from_one, &mut to_other));
     let mut back = std::pin::pin!(one_way(&mut from_other, &mut to_one));
     let rest = tokio::select! {
-        ended = &mut there => ended.map(|()| back as Pin<&mut (dyn Future<Output = _> + Send)>),
+        ended = &mut there => ended.map(|()| back as std::pin::Pin<&mut (dyn Future<Output = _> + Send)>),
         ended = &mut back => ended.map(|()| there as _),
     };
     if let Ok(rest) = rest {
@@ -255,12 +255,17 @@ fn request(
 ) -> Result<Request<Body>, Status> {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let path = if rest.is_empty() { "/" } else { rest };
+    let has_length = body.size_hint().exact().is_some() || body.is_end_stream();
     let mut request = Request::new(body);
     *request.method_mut() = parts.method.clone();
     *request.uri_mut() = format!("{path}{query}").parse().map_err(|_| Status::bad_request("the path is not valid"))?;
     let headers = request.headers_mut();
     headers.clone_from(&parts.headers);
     drop_hop_by_hop(headers);
+    // Without this header hyper drops a GET's body of unknown length.
+    if !has_length && !headers.contains_key(header::CONTENT_LENGTH) {
+        headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
     let credentials = |name: &HeaderName| {
         *name == header::AUTHORIZATION
             || name.as_str().starts_with("impersonate-")

@@ -70,7 +70,7 @@ impl Container {
         self.logins = logins;
         self.step = Step::Pulling { pull };
         self.said_pulling = false;
-        if policy == PullPolicy::Always || fetching {
+        if fetching {
             self.say_pulling(pod, context);
         }
     }
@@ -114,8 +114,8 @@ impl Container {
     }
 
     fn say_pulled(&mut self, pod: &PodView, info: &ImageInfo, context: &mut Context<'_>) {
-        let policy = self.pull_policy();
-        let message = if info.present && policy != PullPolicy::Always {
+        // Even with the policy Always, a runtime asks no registry for an image that was built or imported here.
+        let message = if info.present && !self.said_pulling {
             format!("Container image {:?} already present on machine", self.image())
         } else {
             self.say_pulling(pod, context);

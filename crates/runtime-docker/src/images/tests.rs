@@ -82,7 +82,7 @@ async fn an_image_that_was_fetched_for_one_pod_is_not_given_to_another_that_the_
 
 #[tokio::test]
 async fn an_image_of_a_registry_that_lets_nobody_in_any_more_is_not_used_when_it_is_always_to_be_pulled() {
-    let (found, _) = wanted("web", PullPolicy::Always, r#""web@sha256:cd""#).await;
+    let (found, _) = wanted("web", PullPolicy::Always, &format!(r#""web@sha256:{}""#, "cd".repeat(32))).await;
     let Err(ImageError::Pull(why)) = found else { panic!("{found:?}") };
     assert!(why.contains("pull access denied"), "{why}");
 }
