@@ -44,7 +44,7 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
             start::measure(&mut report).await?;
         }
         if wanted("deployment") {
-            deployment::measure(&mut report).await?;
+            deployment::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
         if wanted("cpu") {
             cpu::measure(&mut report).await?;

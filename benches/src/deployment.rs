@@ -1,5 +1,6 @@
 //! How fast a Deployment has its pods.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use coracle::Cluster;
@@ -7,27 +8,23 @@ use coracle::api::{Method, Request, UserInfo};
 
 use crate::objects::{PODS, deployment, post, send, until_count};
 use crate::report::{CpuTime, median, timed};
-use crate::{Report, Target};
+use crate::{Report, Target, wasm};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const RUNS: usize = 7;
 const WAIT: Duration = Duration::from_mins(1);
-/// Sleeps for ever.
-const SLEEP: &str = r#"(module
-  (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
-  (memory (export "memory") 1)
-  (func (export "_start")
-    (i32.store (i32.const 144) (i32.const 1))
-    (i64.store (i32.const 152) (i64.const 3600000000000))
-    (loop $again (drop (call $poll (i32.const 128) (i32.const 256) (i32.const 1) (i32.const 320))) (br $again))))"#;
+const IMAGE: &str = "example.com/hello:1";
 
 /// Four replicas to Ready, on a fake node and as WebAssembly that is compiled already; a thousand pods with fsync.
-pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
+/// The guest is built in `target`.
+pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::builder().nodes(0).fake_nodes(1).start().await?;
     report.time("Deployment to 4 Ready pods on a fake node", four(&cluster).await?, Target::None);
     cluster.shutdown().await;
 
-    let cluster = Cluster::builder().image("example.com/sleep:1", SLEEP.as_bytes()).start().await?;
+    // An HTTP component is Ready at once. A guest that serves nothing has to run for a second first.
+    let hello = std::fs::read(wasm::built(target, "benches/guests", "--examples")?.join("examples/hello2.wasm"))?;
+    let cluster = Cluster::builder().image(IMAGE, hello).start().await?;
     let first = Instant::now();
     run(&cluster, "first", 1).await?;
     report.time("Deployment to 1 Ready Wasm pod, image not compiled", first.elapsed(), Target::None);
@@ -72,7 +69,7 @@ async fn four(cluster: &Cluster) -> anyhow::Result<Duration> {
 }
 
 async fn run(cluster: &Cluster, name: &str, replicas: usize) -> anyhow::Result<()> {
-    send(cluster, post(DEPLOYMENTS, deployment(name, "example.com/sleep:1", replicas))).await?;
+    send(cluster, post(DEPLOYMENTS, deployment(name, IMAGE, replicas))).await?;
     cluster.wait_for(&format!("deployment/{name}"), &format!("readyReplicas={replicas}"), WAIT).await?;
     Ok(())
 }

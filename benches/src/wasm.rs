@@ -74,28 +74,30 @@ struct Guests {
     hostile: [(&'static str, PathBuf); 2],
 }
 
-/// Builds them, which takes a while the first time. It needs Rust's target wasm32-wasip2.
-fn build(target: &Path) -> anyhow::Result<Guests> {
+/// Builds the guests of a workspace, and returns their folder. It needs Rust's target wasm32-wasip2.
+pub(crate) fn built(target: &Path, manifest: &str, kind: &str) -> anyhow::Result<PathBuf> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-    let built = |manifest: &str, kind: &str| {
-        // Each workspace has a folder of its own: their dependencies differ.
-        let target = target.join(manifest.replace('/', "-"));
-        let built = Command::new(env!("CARGO"))
-            .args(["build", "--quiet", "--locked", "--release", kind, "--target", "wasm32-wasip2"])
-            .arg("--manifest-path")
-            .arg(root.join(manifest).join("Cargo.toml"))
-            .arg("--target-dir")
-            .arg(&target)
-            // They are of the host's compilation.
-            .env_remove("CARGO_ENCODED_RUSTFLAGS")
-            .status()
-            .context("cargo cannot be started")?;
-        ensure!(built.success(), "the guests of {manifest} do not build");
-        anyhow::Ok(target.join("wasm32-wasip2/release"))
-    };
-    let serving = built("benches/guests", "--examples")?.join("examples");
-    let files = built("tests/guests", "--bins")?;
-    let tasks = built("crates/runtime-wasm/tests/programs/wasi3", "--examples")?.join("examples");
+    // Each workspace has a folder of its own: their dependencies differ.
+    let target = target.join(manifest.replace('/', "-"));
+    let built = Command::new(env!("CARGO"))
+        .args(["build", "--quiet", "--locked", "--release", kind, "--target", "wasm32-wasip2"])
+        .arg("--manifest-path")
+        .arg(root.join(manifest).join("Cargo.toml"))
+        .arg("--target-dir")
+        .arg(&target)
+        // They are of the host's compilation.
+        .env_remove("CARGO_ENCODED_RUSTFLAGS")
+        .status()
+        .context("cargo cannot be started")?;
+    ensure!(built.success(), "the guests of {manifest} do not build");
+    Ok(target.join("wasm32-wasip2/release"))
+}
+
+/// Builds all guests, which takes a while the first time.
+fn build(target: &Path) -> anyhow::Result<Guests> {
+    let serving = built(target, "benches/guests", "--examples")?.join("examples");
+    let files = built(target, "tests/guests", "--bins")?;
+    let tasks = built(target, "crates/runtime-wasm/tests/programs/wasi3", "--examples")?.join("examples");
     Ok(Guests {
         hello2: serving.join("hello2.wasm"),
         hello3: serving.join("hello3.wasm"),

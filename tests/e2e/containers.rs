@@ -11,6 +11,7 @@ tests! {
     containers_end_as_docker_says_and_that_is_told: [Kubectl, Docker],
     a_containers_last_words_are_in_its_log_though_no_newline_ends_them: [Kubectl, Docker],
     containers_have_the_volumes_rights_and_neighbours_that_their_pod_says: [Kubectl, Docker],
+    the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change: [Docker],
     a_killed_node_takes_its_containers_over_and_loses_no_line: [Kubectl, Docker],
     a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is_alone_with_it: [Kubectl, Docker],
     a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is_left_alone: [Kubectl, Docker],
@@ -239,6 +240,24 @@ fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
         assert_eq!(printed.replace('\r', ""), "first\nlast", "{}", name(number));
         assert_eq!(followed, printed, "{}", name(number));
     }
+}
+
+fn the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change() {
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    let mount = |part: &str| json!([{"name": "own", "mountPath": "/own", "subPath": part}]);
+    let spec = json!({"volumes": [{"name": "own", "emptyDir": {}}], "initContainers": [{
+        "name": "prepare", "image": IMAGE, "volumeMounts": mount(""),
+        "command": ["/bin/sh", "-c", "mkdir /own/folder && busybox ln -s /nowhere /own/link"]}]});
+    for part in ["folder", "link"] {
+        create(&cluster, &pod(part, "exec sleep 3600", &spec, &json!({"volumeMounts": mount(part)})));
+    }
+    wait(&cluster, "link", "is refused", |status| status.to_string().contains("is outside of its volume"));
+    wait(&cluster, "folder", "is ready", is_ready);
+    let containers = docker.containers("coracle.dev/pod=folder");
+    let main = containers.iter().find(|id| docker.inspect(id, "{{.Name}}").contains("_main_")).expect("it runs");
+    let source = docker.inspect(main, r#"{{range .Mounts}}{{if eq .Destination "/own"}}{{.Source}}{{end}}{{end}}"#);
+    assert!(source.starts_with('/') && !source.trim().ends_with("/folder"), "{source}");
 }
 
 const SETTINGS: &str = "
