@@ -35,6 +35,8 @@ use crate::{Cause, Reason, Status, StatusDetails};
 
 /// The manager of everything that an object held when somebody first applied to it.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
+/// The bytes of misfits or conflicts from which an error lists no more. Each repeats its path and its manager, which may be long.
+const LISTED_BYTES_MAX: usize = 256 << 10;
 
 /// An apply.
 #[derive(Clone, Copy, Debug)]
@@ -163,7 +165,7 @@ pub fn apply(
         managed = synthetic(schema, type_id, &base, &options.update_of(BEFORE_FIRST_APPLY));
     }
     let apply = Apply { schema, type_id, spec, base: &base, config, managed: &managed, options };
-    let mut object = match apply.run(options.force) {
+    let mut object = match apply.run(options.force, &FieldSet::new()) {
         Err(conflicts) => apply.retry_for_kubectl(conflicts).map_err(ApplyError::Conflicts)?,
         Ok(object) => object,
     };
@@ -223,7 +225,8 @@ struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    fn run(&self, force: bool) -> Result<Value, Vec<Conflict>> {
+    /// The fields of `excused` change hands without a conflict.
+    fn run(&self, force: bool, excused: &FieldSet) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         let me = Identity::new(options.manager, Operation::Apply, options.api_version, options.subresource);
         let mut managed = self.managed.clone();
@@ -247,7 +250,7 @@ impl Apply<'_> {
             options.status_subresource,
         );
         if !force {
-            let conflicts = conflicts(&managed, &comparison.changed);
+            let conflicts = conflicts(&managed, &comparison.changed.difference(excused));
             if !conflicts.is_empty() {
                 return Err(conflicts);
             }
@@ -269,7 +272,7 @@ impl Apply<'_> {
     }
 
     /// `kubectl` takes over what its client-side apply left, as long as nobody changed it since.
-    fn retry_for_kubectl(&self, mut conflicts: Vec<Conflict>) -> Result<Value, Vec<Conflict>> {
+    fn retry_for_kubectl(&self, conflicts: Vec<Conflict>) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         if options.manager != last_applied::KUBECTL {
             return Err(conflicts);
@@ -277,19 +280,23 @@ impl Apply<'_> {
         let Some(own) = last_applied::unchanged_since(self.schema, self.spec, self.base, options.api_version) else {
             return Err(conflicts);
         };
-        conflicts.retain(|conflict| !own.contains(&conflict.path));
-        if conflicts.is_empty() { self.run(true) } else { Err(conflicts) }
+        self.run(false, &own)
     }
 }
 
 /// What others own of what would change.
 fn conflicts(managed: &Managed, changed: &FieldSet) -> Vec<Conflict> {
-    let of_one = |(identity, entry): (&Identity, &Entry)| {
-        let manager = identity.to_string();
-        let paths = entry.fields.intersection(changed).paths();
-        paths.into_iter().map(move |path| Conflict { manager: manager.clone(), path })
-    };
-    managed.entries.iter().flat_map(of_one).collect()
+    let (mut conflicts, mut bytes) = (Vec::new(), 0);
+    for (identity, entry) in &managed.entries {
+        entry.fields.intersection(changed).visit(&mut Vec::new(), &mut |path| {
+            if bytes < LISTED_BYTES_MAX {
+                let conflict = Conflict { manager: identity.to_string(), path: path.to_vec() };
+                bytes += conflict.manager.len() + conflict.field().len();
+                conflicts.push(conflict);
+            }
+        });
+    }
+    conflicts
 }
 
 #[cfg(test)]

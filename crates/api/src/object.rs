@@ -174,7 +174,7 @@ impl Object {
 
     /// The object as a value, with `metadata.resourceVersion`, and with `kind` and `apiVersion` where `gvk` is given.
     pub fn value(&self, gvk: Option<&Gvk>) -> Value {
-        let mut value: Value = serde_json::from_slice(&self.text()).expect("a stored body is JSON");
+        let mut value: Value = serde_json::from_slice(&self.text()).unwrap_or_else(|_| self.stand_in());
         value["metadata"]["resourceVersion"] = Value::String(self.revision.to_string());
         if let (Some(gvk), Some(map)) = (gvk, value.as_object_mut()) {
             map.insert("kind".into(), Value::String(gvk.kind.to_string()));
@@ -185,7 +185,12 @@ impl Object {
 
     /// Some fields of the object as it is stored: without `kind`, `apiVersion` and `resourceVersion`.
     pub fn fields(&self, fields: Fields) -> Value {
-        fields.read(&self.text()).expect("a stored body is JSON")
+        fields.read(&self.text()).unwrap_or_else(|_| self.stand_in())
+    }
+
+    /// The metadata alone, for a body that the parser refuses. A client can still delete the object.
+    fn stand_in(&self) -> Value {
+        self.metadata.value(&self.key)
     }
 
     /// The object as a typed, read-only view, with its `resourceVersion`.

@@ -21,6 +21,9 @@ use crate::{Reason, Status, StatusDetails};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PatchError {
+    /// The lists of a strategic merge patch and its object are too long to merge.
+    #[error("the lists are too long for a strategic merge patch: send a merge patch or the whole object")]
+    TooMuchWork,
     /// 400: the body is not JSON, or not of the form that its content type asks for.
     #[error("error decoding patch: {reason}")]
     Malformed {
@@ -113,7 +116,9 @@ impl From<PatchError> for Status {
             | PatchError::PrimitiveList
             | PatchError::RetainKeys
             | PatchError::SetElementOrder => Self::bad_request(message),
-            PatchError::TooManyOperations { .. } => Self::failure(413, Some(Reason::RequestEntityTooLarge), message),
+            PatchError::TooManyOperations { .. } | PatchError::TooMuchWork => {
+                Self::failure(413, Some(Reason::RequestEntityTooLarge), message)
+            }
             // Kubernetes answers both with its generic text and keeps the cause to itself.
             PatchError::Rejected | PatchError::ListOfLists => {
                 Self::failure(422, Some(Reason::Invalid), PatchError::Rejected.to_string())

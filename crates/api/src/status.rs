@@ -102,9 +102,10 @@ impl Cause {
     /// Several causes as one text, as Kubernetes prints them: one for itself, more in brackets, and each once.
     pub fn join(causes: &[Self]) -> String {
         let mut each: Vec<String> = Vec::with_capacity(causes.len());
+        let mut seen = std::collections::BTreeSet::new();
         for Self { field, message, .. } in causes {
             let text = if field.is_empty() { message.clone() } else { format!("{field}: {message}") };
-            if !each.contains(&text) {
+            if seen.insert(text.clone()) {
                 each.push(text);
             }
         }

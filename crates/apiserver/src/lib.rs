@@ -10,6 +10,7 @@
 mod answer;
 pub mod audit;
 mod authorize;
+mod bounds;
 mod callout;
 mod context;
 mod decode;

@@ -23,6 +23,8 @@ pub struct ServerOptions {
     pub node_ports: (u16, u16),
     /// The largest request body in bytes.
     pub max_body: usize,
+    /// The bytes of one resource in one namespace from which the server refuses new objects. From twice as many it refuses growth.
+    pub max_namespace_bytes: usize,
     /// The cluster CA's certificate, PEM: what `kube-root-ca.crt` holds.
     pub ca_certificate: String,
     /// The public keys of the cluster's ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
@@ -45,6 +47,7 @@ impl Default for ServerOptions {
             pod_prefix: 16,
             node_ports: (30_000, 32_767),
             max_body: 3 << 20,
+            max_namespace_bytes: 256 << 20,
             ca_certificate: String::new(),
             token_keys: r#"{"keys":[]}"#.into(),
             advertise: "127.0.0.1:6443".into(),

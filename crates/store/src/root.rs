@@ -36,6 +36,8 @@ pub(crate) struct Table {
     pub(crate) last_change: Revision,
     count: usize,
     namespaces: OrdMap<Arc<str>, Namespace>,
+    /// The bytes of the bodies in each of `namespaces`.
+    bytes: OrdMap<Arc<str>, usize>,
     attributes: Vec<AttributeIndex>,
 }
 
@@ -135,7 +137,13 @@ impl Root {
             let attributes = of_resource
                 .map(|(_, attribute)| AttributeIndex { attribute: attribute.as_str().into(), keys: OrdMap::new() })
                 .collect();
-            let table = Table { last_change: Revision(0), count: 0, namespaces: OrdMap::new(), attributes };
+            let table = Table {
+                last_change: Revision(0),
+                count: 0,
+                namespaces: OrdMap::new(),
+                bytes: OrdMap::new(),
+                attributes,
+            };
             self.tables.insert(Arc::new(resource.clone()), Arc::new(table));
         }
         Arc::make_mut(self.tables.get_mut(resource).expect("the table is there"))
@@ -177,6 +185,11 @@ fn same_references(a: &Object, b: &Object) -> bool {
 }
 
 impl Table {
+    /// The bytes of the bodies in a namespace.
+    pub(crate) fn bytes(&self, namespace: &str) -> usize {
+        self.bytes.get(namespace).copied().unwrap_or(0)
+    }
+
     /// How many objects there are, in one namespace or in all.
     pub(crate) fn count(&self, namespace: Option<&str>) -> usize {
         match namespace {
@@ -226,6 +239,8 @@ impl Table {
         if old.is_none() {
             self.count += 1;
         }
+        let bytes = self.bytes.entry(key.namespace.clone()).or_default();
+        *bytes = *bytes + object.body().len() - old.as_ref().map_or(0, |old| old.body().len());
         for index in &mut self.attributes {
             let value = value_of(object, &index.attribute);
             match old.as_ref().map(|old| value_of(old, &index.attribute)) {
@@ -247,6 +262,9 @@ impl Table {
         let old = objects.remove(&*key.name)?;
         if objects.is_empty() {
             self.namespaces.remove(&*key.namespace);
+            self.bytes.remove(&*key.namespace);
+        } else if let Some(bytes) = self.bytes.get_mut(&*key.namespace) {
+            *bytes -= old.body().len();
         }
         self.count -= 1;
         for index in &mut self.attributes {

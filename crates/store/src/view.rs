@@ -113,6 +113,11 @@ impl View {
         self.root.table(resource).map_or(0, |table| table.count(namespace))
     }
 
+    /// The bytes of the stored bodies of a resource in a namespace. It reads a counter, not the objects.
+    pub fn bytes(&self, resource: &GroupResource, namespace: &str) -> usize {
+        self.root.table(resource).map_or(0, |table| table.bytes(namespace))
+    }
+
     /// The resources that have objects.
     pub fn resources(&self) -> Vec<GroupResource> {
         let used = self.root.tables().filter(|(_, table)| table.count(None) > 0);

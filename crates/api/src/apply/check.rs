@@ -28,7 +28,7 @@ impl fmt::Display for Misfit {
 
 /// Everything that does not fit; nothing is looked for behind a field that is not declared, nor behind an item without keys.
 pub(super) fn check(schema: &Schema, spec: Spec<'_>, value: &Value) -> Vec<Misfit> {
-    let mut checker = Checker { schema, path: Vec::new(), misfits: Vec::new() };
+    let mut checker = Checker { schema, path: Vec::new(), misfits: Vec::new(), bytes: 0 };
     checker.check(spec, value);
     checker.misfits
 }
@@ -37,11 +37,17 @@ struct Checker<'s> {
     schema: &'s Schema,
     path: Vec<PathElement>,
     misfits: Vec<Misfit>,
+    /// The bytes of the texts in `misfits`.
+    bytes: usize,
 }
 
 impl<'s> Checker<'s> {
     fn refuse(&mut self, message: String) {
-        let path = self.path.iter().map(ToString::to_string).collect();
+        if self.bytes >= super::LISTED_BYTES_MAX {
+            return;
+        }
+        let path: String = self.path.iter().map(ToString::to_string).collect();
+        self.bytes += path.len() + message.len();
         self.misfits.push(Misfit { path, message });
     }
 

@@ -186,17 +186,20 @@ impl FieldSet {
     /// Every path: at each level the members first, then what lies deeper, as Kubernetes lists conflicts.
     pub fn paths(&self) -> Vec<Vec<PathElement>> {
         let (mut out, mut prefix) = (Vec::new(), Vec::new());
-        self.list(&mut prefix, &mut out);
+        self.visit(&mut prefix, &mut |path| out.push(path.to_vec()));
         out
     }
 
-    fn list(&self, prefix: &mut Vec<PathElement>, out: &mut Vec<Vec<PathElement>>) {
+    /// Calls `each` with every path behind `prefix`, in the order of [`Self::paths`].
+    pub(super) fn visit(&self, prefix: &mut Vec<PathElement>, each: &mut impl FnMut(&[PathElement])) {
         for node in self.nodes.iter().filter(|node| node.member) {
-            out.push(prefix.iter().chain([&node.element]).cloned().collect());
+            prefix.push(node.element.clone());
+            each(prefix);
+            prefix.pop();
         }
         for node in self.nodes.iter().filter(|node| !node.children.is_empty()) {
             prefix.push(node.element.clone());
-            node.children.list(prefix, out);
+            node.children.visit(prefix, each);
             prefix.pop();
         }
     }

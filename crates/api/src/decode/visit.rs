@@ -13,6 +13,8 @@ use crate::schema::{Field, Schema, Shape, TypeId};
 
 /// How many unknown and duplicate fields are reported, as in Kubernetes.
 const PROBLEMS_MAX: usize = 100;
+/// Items of all lists of a body. Three bytes of JSON make an item, which takes up to a kilobyte once it is decoded.
+const ITEMS_MAX: usize = 100_000;
 
 /// What is known while a body is read.
 pub(super) struct Context<'s> {
@@ -25,6 +27,8 @@ pub(super) struct Context<'s> {
     /// The struct that the last of `fields` belongs to.
     parent: Option<TypeId>,
     problems: Vec<String>,
+    /// How many items of lists were read.
+    items: usize,
     /// Why reading stopped, where it was not the syntax.
     failure: Option<String>,
 }
@@ -38,6 +42,7 @@ impl<'s> Context<'s> {
             fields: Vec::new(),
             parent: None,
             problems: Vec::new(),
+            items: 0,
             failure: None,
         }
     }
@@ -289,6 +294,11 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
                 None => return Ok(Value::Array(items)),
                 Some(Value::Null) => items.push(zero(context.schema, item)),
                 Some(value) => items.push(value),
+            }
+            context.items += 1;
+            if context.items > ITEMS_MAX {
+                return Seed::new(context, item)
+                    .fail(format!("the lists of an object must have at most {ITEMS_MAX} items in all"));
             }
         }
     }

@@ -127,7 +127,7 @@ fn fits_at(value: &Value, path: &str) -> Option<()> {
 }
 
 /// Takes the bytes of a value's JSON off a budget, roughly; `None` as soon as they are too many.
-fn spend(value: &Value, left: &mut usize) -> Option<()> {
+pub(super) fn spend(value: &Value, left: &mut usize) -> Option<()> {
     let own = match value {
         Value::String(text) => text.len() + 2,
         _ => 2,

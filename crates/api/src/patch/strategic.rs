@@ -6,10 +6,16 @@
 
 mod order;
 
+use std::cell::Cell;
+
 use serde_json::{Map, Value};
 
+use super::json::spend;
 use super::{PatchError, go_print, unexpected};
 use crate::schema::{Field, PatchStrategy, Schema, Shape, TypeId};
+
+/// The work of one patch: pairs of items that it may compare, plus bytes that it copies. Merging two lists is quadratic.
+const WORK_MAX: usize = 32 << 20;
 
 const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -20,7 +26,7 @@ const DELETE_FROM_PRIMITIVE_LIST: &str = "$deleteFromPrimitiveList";
 pub fn strategic_merge(schema: &Schema, type_id: TypeId, original: &Value, patch: &Value) -> Result<Value, PatchError> {
     let Value::Object(patch) = patch else { return Err(unexpected(patch, "map[string]interface {}")) };
     let original = original.as_object().cloned().unwrap_or_default();
-    let merger = Merger { schema };
+    let merger = Merger { schema, work: Cell::new(WORK_MAX) };
     merger.merge_map(original, patch.clone(), &Shape::Object(type_id)).map(Value::Object)
 }
 
@@ -34,9 +40,20 @@ struct Lookup<'a> {
 
 struct Merger<'a> {
     schema: &'a Schema,
+    /// The rest of [`WORK_MAX`].
+    work: Cell<usize>,
 }
 
 impl<'a> Merger<'a> {
+    /// Pays for copying lists, and for comparing their items and `others` more with each other.
+    fn charge(&self, lists: &[&[Value]], others: usize) -> Result<(), PatchError> {
+        let count = others + lists.iter().map(|list| list.len()).sum::<usize>();
+        let mut left = self.work.get().checked_sub(count.saturating_mul(count)).ok_or(PatchError::TooMuchWork)?;
+        lists.iter().copied().flatten().try_for_each(|item| spend(item, &mut left)).ok_or(PatchError::TooMuchWork)?;
+        self.work.set(left);
+        Ok(())
+    }
+
     fn lookup(&self, shape: &'a Shape, name: &str) -> Lookup<'a> {
         let plain = |shape| Lookup { shape, strategy: PatchStrategy::default(), key: "" };
         match shape {
@@ -65,10 +82,17 @@ impl<'a> Merger<'a> {
                 _ => Err(unknown_directive(directive, &patch)),
             };
         }
+        if let Some(Value::Array(retained)) = patch.get(RETAIN_KEYS) {
+            self.charge(&[retained], original.len() + patch.len())?;
+        }
         retain_keys(&mut original, &mut patch)?;
         self.set_element_orders(&mut original, &mut patch, shape)?;
         for (key, value) in patch {
             if key.starts_with(DELETE_FROM_PRIMITIVE_LIST) {
+                let list = key.split_once('/').and_then(|(_, name)| original.get(name));
+                if let (Some(Value::Array(list)), Value::Array(gone)) = (list, &value) {
+                    self.charge(&[list, gone], 0)?;
+                }
                 delete_from_list(&mut original, &key, &value)?;
             } else {
                 self.merge_field(&mut original, key, value, shape)?;
@@ -112,6 +136,7 @@ impl<'a> Merger<'a> {
         field: &Lookup<'a>,
         name: &str,
     ) -> Result<Vec<Value>, PatchError> {
+        self.charge(&[&original, &patch], 0)?;
         let Some(maps) = order::hold_maps(&original, &patch)? else { return Ok(original) };
         if !maps {
             let mut merged: Vec<Value> = Vec::with_capacity(original.len() + patch.len());
@@ -159,6 +184,7 @@ impl<'a> Merger<'a> {
             let field = self.lookup(shape, name);
             let old = list_of(original.get(name).cloned())?;
             let new = list_of(patch.get(name).cloned())?;
+            self.charge(&[&wanted, old.as_deref().unwrap_or_default(), new.as_deref().unwrap_or_default()], 0)?;
             if let Some(new) = &new {
                 order::check(new, &wanted, field.key)?;
             }

@@ -12,6 +12,15 @@ use super::rule::{PolicyRule, compact, quoted, uncovered};
 use super::{Access, Attributes, ResourceAttributes, may_do_everything};
 use crate::strategy::StrategyContext;
 
+/// The bytes of the single permissions that a role's rules multiply out to.
+const PERMISSIONS_BYTES_MAX: usize = 16 << 20;
+/// The bytes of a single permission beside its texts.
+const PERMISSION_BYTES: usize = 256;
+/// Single permissions times the texts in the user's own rules.
+const COMPARISONS_MAX: usize = 50_000_000;
+/// The missing permissions that a refusal names.
+const MISSING_SHOWN_MAX: usize = 1_000;
+
 /// Checks a Role or ClusterRole that is written; `old` is there on an update.
 pub(crate) fn check_role(context: &StrategyContext<'_>, role: &Value, old: Option<&Value>) -> Result<(), Status> {
     let user = &context.request.user;
@@ -79,7 +88,11 @@ pub(crate) fn check_binding(
 fn check_held(context: &StrategyContext<'_>, namespace: &str, rules: &[PolicyRule]) -> Result<(), String> {
     let user = &context.request.user;
     let (held, errors) = Access::of(context.options, context.view).rules_for(user, namespace);
-    let missing = uncovered(&held, rules);
+    if is_too_costly(&held, rules) {
+        return Err("the rules name too many permissions to compare with those currently held: split the role".into());
+    }
+    let mut missing = uncovered(&held, rules);
+    missing.truncate(MISSING_SHOWN_MAX);
     if missing.is_empty() {
         return Ok(());
     }
@@ -112,4 +125,20 @@ fn same_but_for_collection(new: &Value, old: &Value) -> bool {
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
+}
+
+/// Whether `uncovered` would take too much memory or time: a rule stands for the product of its lists.
+fn is_too_costly(held: &[PolicyRule], wanted: &[PolicyRule]) -> bool {
+    fn lists(rule: &PolicyRule) -> [&[String]; 5] {
+        [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls]
+    }
+    let (mut permissions, mut bytes) = (0_usize, 0_usize);
+    for lists in wanted.iter().map(lists) {
+        let count = lists.iter().map(|list| list.len().max(1)).fold(1, usize::saturating_mul);
+        let longest: usize = lists.iter().filter_map(|list| list.iter().map(String::len).max()).sum();
+        permissions = permissions.saturating_add(count);
+        bytes = bytes.saturating_add(count.saturating_mul(PERMISSION_BYTES + longest));
+    }
+    let texts: usize = held.iter().flat_map(lists).map(<[String]>::len).sum();
+    bytes > PERMISSIONS_BYTES_MAX || permissions.saturating_mul(texts) > COMPARISONS_MAX
 }

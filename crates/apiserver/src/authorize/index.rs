@@ -2,7 +2,7 @@
 //!
 //! The index is made anew when a role or a binding has changed; between changes a request looks its user and groups up in it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
@@ -16,6 +16,8 @@ use super::rule::PolicyRule;
 const BINDING: Fields = Fields::Only(&[("roleRef", Fields::All), ("subjects", Fields::All)]);
 /// What a role is made of.
 const ROLE: Fields = Fields::Only(&[("rules", Fields::All)]);
+/// The bytes of a role's or binding's name that a grant repeats. Kubernetes does not bound these names.
+const NAME_SHOWN_MAX: usize = 253;
 
 /// What one binding gives one of its subjects.
 #[derive(Debug)]
@@ -35,26 +37,36 @@ pub(super) struct Index {
     groups: BTreeMap<String, Vec<Grant>>,
 }
 
+/// The grants so far: whether the subject is a group, its name, the namespace, and the shared rules of the role.
+type Given = BTreeSet<(bool, String, Option<Arc<str>>, *const PolicyRule)>;
+
 impl Index {
     fn of(view: &View) -> Self {
         let mut index = Self::default();
         let mut roles = BTreeMap::new();
+        let mut given = Given::new();
         let cluster = view.list(&CLUSTER_ROLE_BINDINGS, None);
         for binding in cluster.chain(view.list(&ROLE_BINDINGS, None)) {
-            index.add(view, binding, &mut roles);
+            index.add(view, binding, &mut roles, &mut given);
         }
         index
     }
 
-    fn add(&mut self, view: &View, binding: &Object, roles: &mut BTreeMap<ObjectKey, Arc<[PolicyRule]>>) {
+    fn add(
+        &mut self,
+        view: &View,
+        binding: &Object,
+        roles: &mut BTreeMap<ObjectKey, Arc<[PolicyRule]>>,
+        given: &mut Given,
+    ) {
         let value = binding.fields(BINDING);
         let key = binding.key();
         let namespace: Option<Arc<str>> = (key.resource == ROLE_BINDINGS).then(|| key.namespace.clone());
         let rules = rules_of(view, &value["roleRef"], namespace.as_deref().unwrap_or_default(), roles);
-        let role = (text(&value["roleRef"], "kind"), text(&value["roleRef"], "name"));
+        let role = (text(&value["roleRef"], "kind"), cut(text(&value["roleRef"], "name")));
         let binding = match &namespace {
-            Some(namespace) => format!("RoleBinding {:?}", format!("{}/{namespace}", key.name)),
-            None => format!("ClusterRoleBinding {:?}", &*key.name),
+            Some(namespace) => format!("RoleBinding {:?}", format!("{}/{namespace}", cut(&key.name))),
+            None => format!("ClusterRoleBinding {:?}", cut(&key.name)),
         };
         for subject in value["subjects"].as_array().into_iter().flatten() {
             let (kind, name) = (text(subject, "kind"), text(subject, "name"));
@@ -70,6 +82,12 @@ impl Index {
                 }
                 _ => continue,
             };
+            // A repeated grant allows nothing more, and would multiply the rules that each request goes through.
+            if let Ok(rules) = &rules
+                && !given.insert((kind == "Group", grants.key().clone(), namespace.clone(), rules.as_ptr()))
+            {
+                continue;
+            }
             let through = format!("{binding} of {} {:?} to {kind} {shown:?}", role.0, role.1);
             grants.or_default().push(Grant { namespace: namespace.clone(), rules: rules.clone(), through });
         }
@@ -99,7 +117,7 @@ fn rules_of(
         return Ok(known.clone());
     }
     let Some(role) = view.object(&key) else {
-        return Err(format!("{} {:?} not found", singular(&key), &*key.name));
+        return Err(format!("{} {:?} not found", singular(&key), cut(&key.name)));
     };
     let rules: Arc<[PolicyRule]> = PolicyRule::all_of(&role.fields(ROLE)).into();
     roles.insert(key, rules.clone());
@@ -118,6 +136,10 @@ pub(super) fn role_key(reference: &Value, namespace: &str) -> Option<ObjectKey> 
 
 fn singular(key: &ObjectKey) -> &'static str {
     if key.resource == ROLES { "role.rbac.authorization.k8s.io" } else { "clusterrole.rbac.authorization.k8s.io" }
+}
+
+fn cut(name: &str) -> &str {
+    &name[..name.floor_char_boundary(NAME_SHOWN_MAX)]
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {

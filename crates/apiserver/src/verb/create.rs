@@ -57,6 +57,7 @@ pub(crate) fn propose(
     options: &WriteOptions,
     change: managed_fields::Change,
 ) -> Result<Step, Status> {
+    crate::bounds::admit(context, &value, None)?;
     let namespace_key = check_namespace_is_there(context, &value)?;
     let stated_version = states_version(&value);
     let generated_name = fill_metadata(context, &mut value);
@@ -130,7 +131,7 @@ fn check_storable(value: &Value) -> Result<(), Status> {
             format!("the object nests more than {DEPTH_MAX} levels: its fields or its managed fields must be flatter");
         return Err(Status::bad_request(message));
     }
-    Ok(())
+    crate::bounds::check_keys(value)
 }
 
 /// A stored object's value with its kind, `apiVersion` and `resourceVersion`.

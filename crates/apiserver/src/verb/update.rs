@@ -69,6 +69,7 @@ pub(crate) fn propose_from(
     shape: Shape,
 ) -> Result<Step, Status> {
     take_over(context, &mut value, &before, old)?;
+    crate::bounds::admit(context, &value, Some(&before))?;
     let strategy = context.strategy;
     strategy.default(&mut value);
     managed_fields::track(context, &mut value, Some(&before), options, change);

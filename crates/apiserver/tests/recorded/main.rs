@@ -3,6 +3,7 @@
 //! `recording` and `kinds` compare answers with what real kube-apiservers answered; the other modules test what no recording shows.
 
 mod behaviour;
+mod bounds;
 mod external_ips;
 mod harness;
 mod hostile;

@@ -1,0 +1,118 @@
+//! Bounds on objects that Kubernetes does not have.
+//!
+//! Controllers and the scheduler share a thread with consensus, and every member keeps every object in memory. So one costly object
+//! stops the cluster, where in Kubernetes it slows one component.
+
+use coracle_api::{Status, canonical_json};
+use serde_json::Value;
+
+use crate::context::Context;
+use crate::error;
+use crate::validation::field::{Causes, FieldPath};
+
+/// Paths of lists and maps, each with the most entries that it may have. A path through a list counts the entries of all its items.
+type Bounds = &'static [(&'static str, usize)];
+
+const METADATA: Bounds = &[("ownerReferences", 256), ("finalizers", 256), ("managedFields", 1_000)];
+const POD: Bounds = &[
+    ("containers", 256),
+    ("initContainers", 256),
+    ("ephemeralContainers", 256),
+    ("volumes", 1_000),
+    ("volumes.projected.sources", 1_000),
+    ("imagePullSecrets", 64),
+    ("tolerations", 1_000),
+    ("readinessGates", 256),
+    ("schedulingGates", 256),
+    ("topologySpreadConstraints", 64),
+    ("dnsConfig.options", 256),
+    ("securityContext.sysctls", 256),
+];
+const CONTAINERS: Bounds = &[
+    ("env", 5_000),
+    ("envFrom", 1_000),
+    ("ports", 1_000),
+    ("volumeMounts", 2_000),
+    ("volumeDevices", 1_000),
+    ("resources.limits", 1_000),
+    ("resources.requests", 1_000),
+];
+const AFFINITY: Bounds =
+    &[("requiredDuringSchedulingIgnoredDuringExecution", 64), ("preferredDuringSchedulingIgnoredDuringExecution", 64)];
+const SERVICE: Bounds = &[("ports", 1_000), ("externalIPs", 256), ("loadBalancerSourceRanges", 1_000)];
+const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
+
+/// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
+const RESERVED_PREFIX: &str = "$serde_json::private::";
+
+/// Refuses an object with too many entries in a list (422), or in a namespace that is full (403).
+///
+/// It runs before validation, parts of which are quadratic. An update may keep the entries that `old` has.
+pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+    let mut causes = Causes::new();
+    let mut check = |place: &[&str], bounds: Bounds| {
+        for (path, limit) in bounds {
+            let fields = || place.iter().chain([path]).flat_map(|part| part.split('.'));
+            let actual = count(object, fields());
+            if actual > *limit && old.is_none_or(|old| actual > count(old, fields())) {
+                causes.too_many(&FieldPath::default().children(place).child(path), actual, *limit);
+            }
+        }
+    };
+    check(&["metadata"], METADATA);
+    let resource = &context.resource.group_resource;
+    match (&*resource.group, &*resource.resource) {
+        ("", "pods") => check_pod("spec", check),
+        ("", "podtemplates") => check_pod("template.spec", check),
+        ("batch", "cronjobs") => check_pod("spec.jobTemplate.spec.template.spec", check),
+        ("apps" | "batch", _) | ("", "replicationcontrollers") => check_pod("spec.template.spec", check),
+        ("", "services") => check(&["spec"], SERVICE),
+        ("networking.k8s.io", "ingresses") => check(&["spec"], INGRESS),
+        _ => {}
+    }
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    if !causes.is_empty() {
+        return Err(error::invalid(context.resource, name, causes.into_vec()));
+    }
+    let (used, limit) = (context.view.bytes(resource, &context.path.namespace), context.options.max_namespace_bytes);
+    // Existing objects get more room, so that their statuses go on in a full namespace.
+    let grows = |old| used / 2 >= limit && canonical_json(object).len() > canonical_json(old).len();
+    if context.resource.namespaced && used >= limit && old.is_none_or(grows) {
+        let why = format!("exceeded quota: the {resource} of a namespace are limited to {limit} bytes");
+        return Err(Status::forbidden(resource, name, why));
+    }
+    Ok(())
+}
+
+fn check_pod(spec: &str, mut check: impl FnMut(&[&str], Bounds)) {
+    check(&[spec], POD);
+    for list in ["containers", "initContainers", "ephemeralContainers"] {
+        check(&[spec, list], CONTAINERS);
+    }
+    for kind in ["podAffinity", "podAntiAffinity"] {
+        check(&[spec, "affinity", kind], AFFINITY);
+    }
+}
+
+fn count<'a>(value: &Value, mut fields: impl Iterator<Item = &'a str> + Clone) -> usize {
+    let all = fields.clone();
+    match (value, fields.next()) {
+        (Value::Array(items), None) => items.len(),
+        (Value::Object(map), None) => map.len(),
+        (Value::Array(items), Some(_)) => items.iter().map(|item| count(item, all.clone())).sum(),
+        (Value::Object(map), Some(field)) => map.get(field).map_or(0, |value| count(value, fields)),
+        _ => 0,
+    }
+}
+
+/// Refuses with 400 a value that has a key which the parser would not read back. The caller has bounded the depth.
+pub(crate) fn check_keys(value: &Value) -> Result<(), Status> {
+    match value {
+        Value::Array(items) => items.iter().try_for_each(check_keys),
+        Value::Object(map) if map.keys().any(|key| key.starts_with(RESERVED_PREFIX)) => {
+            Err(Status::bad_request(format!("a key must not begin with {RESERVED_PREFIX:?}")))
+        }
+        Value::Object(map) => map.values().try_for_each(check_keys),
+        _ => Ok(()),
+    }
+}
