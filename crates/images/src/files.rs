@@ -11,6 +11,9 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 /// The beginning of the names of unfinished files.
 const UNFINISHED: &str = ".unfinished-";
 
+/// The length of a folder's path in a tree, beyond which removal moves the folder to the top. It allows 128 levels at most.
+const NESTED_BYTES_MAX: usize = 256;
+
 /// Writes a file beside its place with these permissions, makes it durable, and moves it to its place.
 ///
 /// # Errors
@@ -84,8 +87,52 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 ///
 /// When the disk fails.
 pub fn remove_dir(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
+    match flatten(path).and_then(|()| fs::remove_dir_all(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
+    }
+}
+
+/// Moves deep folders to the top of a tree. A guest may nest folders without end, and recursive removal takes stack for each level.
+///
+/// It goes by paths and follows no link, so the guests that wrote the tree must have ended.
+fn flatten(top: &Path) -> io::Result<()> {
+    if !fs::symlink_metadata(top)?.is_dir() {
+        return Ok(());
+    }
+    let mut waiting = vec![top.to_owned()];
+    while let Some(mut folder) = waiting.pop() {
+        if folder.as_os_str().len() > top.as_os_str().len() + NESTED_BYTES_MAX {
+            let moved = tempfile::tempdir_in(top)?.keep().join("moved");
+            fs::rename(&folder, &moved)?;
+            folder = moved;
+        }
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                waiting.push(entry.path());
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_a_deep_tree_takes_little_stack() {
+        let place = tempfile::tempdir().unwrap();
+        let (top, outer) = (place.path().join("top"), place.path().join("outer"));
+        fs::create_dir(&top).unwrap();
+        for _ in 0..2_000 {
+            fs::create_dir(&outer).unwrap();
+            fs::rename(&top, outer.join("a")).unwrap();
+            fs::rename(&outer, &top).unwrap();
+        }
+        let removal = std::thread::Builder::new().stack_size(128 << 10).spawn(move || remove_dir(&top));
+        removal.unwrap().join().unwrap().unwrap();
+        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 0);
     }
 }

@@ -123,7 +123,8 @@ fn requests(spec: &Value) -> Amounts {
     }
     for container in items(&spec["initContainers"]) {
         let own = amounts(&container["resources"]["requests"]);
-        let mut at_once = sidecars.clone();
+        // The sum covers the sidecars' other resources. Going over them for each container would be quadratic.
+        let mut at_once: Amounts = own.keys().filter_map(|name| Some((name.clone(), *sidecars.get(name)?))).collect();
         combine(&mut at_once, own.clone(), i64::saturating_add);
         combine(&mut peak, at_once, i64::max);
         if container["restartPolicy"] == "Always" {

@@ -350,7 +350,7 @@ impl Container {
         };
         let downward = Downward { pod, config: &shared.config, address: Some(address) };
         let environment = Environment::resolve(&self.spec, &shared.objects, downward)?;
-        let expand_all = |texts: &Option<Vec<String>>| -> Vec<String> {
+        let expand_all = |texts: &Option<Vec<String>>| -> Result<Vec<String>, String> {
             texts.iter().flatten().map(|text| environment.expand(text)).collect()
         };
         let mounts = self.spec.volume_mounts.iter().flatten().map(|mount| mount_of(mount, &environment));
@@ -361,8 +361,8 @@ impl Container {
             id: ContainerId { pod: pod.uid.clone(), container: self.spec.name.clone(), instance },
             runtime: self.runtime,
             image: self.image().to_owned(),
-            command: expand_all(&self.spec.command),
-            args: expand_all(&self.spec.args),
+            command: expand_all(&self.spec.command)?,
+            args: expand_all(&self.spec.args)?,
             working_dir: self.spec.working_dir.clone().filter(|dir| !dir.is_empty()),
             mounts,
             ports: ports.filter_map(|port| u16::try_from(port.container_port).ok()).collect(),
@@ -594,6 +594,7 @@ fn mount_of(mount: &VolumeMount, environment: &Environment) -> Result<Mount, Str
     };
     let sub_path = sub_path.filter(|path| !path.is_empty());
     if let Some(path) = &sub_path {
+        crate::budget::levels(path)?;
         if path.starts_with('/') {
             return Err(format!("error SubPath `{path}` must not be an absolute path"));
         }

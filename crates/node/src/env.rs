@@ -8,13 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{Container, EnvVar};
 use serde_json::Value;
 
+use crate::budget::Budget;
 use crate::downward::Downward;
 use crate::objects::{Data, Objects};
 
+/// The bytes that a variable costs beside its name and value.
+const VARIABLE_BYTES: usize = 32;
+
 /// The environment in the order in which it was defined; a later definition of a name replaces an earlier one in its place.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Environment {
     pairs: Vec<(String, String)>,
+    /// The index of each name in `pairs`.
+    places: BTreeMap<String, usize>,
+    budget: Budget,
 }
 
 impl Environment {
@@ -22,18 +29,19 @@ impl Environment {
     pub(crate) fn resolve(container: &Container, objects: &Objects, downward: Downward<'_>) -> Result<Self, String> {
         let namespace = downward.pod.namespace();
         let links = downward.pod.spec.enable_service_links.unwrap_or(true);
-        let services = service_variables(objects, links.then_some(namespace));
-        let mut environment = Self::default();
+        let budget = Budget::of_container(downward.pod.containers().count());
+        let services = service_variables(objects, links.then_some(namespace), &budget)?;
+        let mut environment = Self { pairs: Vec::new(), places: BTreeMap::new(), budget };
         environment.add_sources(container, objects, namespace)?;
         // `$(NAME)` in a value means what is defined by then: in `envFrom`, above it in `env`, or by a Service.
         for variable in container.env.iter().flatten() {
-            let value = match &variable.value_from {
-                None => {
-                    let lookup =
-                        |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
-                    Some(expand(variable.value.as_deref().unwrap_or_default(), lookup))
-                }
-                Some(_) => value_from(variable, container, objects, downward)?,
+            let value = if variable.value_from.is_none() {
+                let lookup = |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
+                Some(expand(variable.value.as_deref().unwrap_or_default(), &environment.budget, lookup)?)
+            } else {
+                let value = value_from(variable, container, objects, downward)?;
+                environment.budget.spend(value.as_ref().map_or(0, String::len))?;
+                value
             };
             if let Some(value) = value {
                 environment.set(&variable.name, value);
@@ -41,7 +49,7 @@ impl Environment {
         }
         for (name, value) in services {
             if environment.value(&name).is_none() {
-                environment.pairs.push((name, value));
+                environment.set(&name, value);
             }
         }
         Ok(environment)
@@ -49,24 +57,24 @@ impl Environment {
 
     /// The value of a variable.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
-        self.pairs.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.places.get(name).map(|place| self.pairs[*place].1.as_str())
     }
 
     /// Expands `$(NAME)` in a text, as in `command` and `args`.
-    pub(crate) fn expand(&self, text: &str) -> String {
-        expand(text, |name| self.value(name))
+    pub(crate) fn expand(&self, text: &str) -> Result<String, String> {
+        expand(text, &self.budget, |name| self.value(name))
     }
 
     /// Expands `subPathExpr`, where every name must have a value: a path with a hole in it would be shared by pods that want one each.
     pub(crate) fn expand_path(&self, text: &str) -> Result<String, String> {
         let missing = RefCell::new(BTreeSet::new());
-        let expanded = expand(text, |name| {
+        let expanded = expand(text, &self.budget, |name| {
             let value = self.value(name).filter(|value| !value.is_empty());
             if value.is_none() {
                 missing.borrow_mut().insert(name.to_owned());
             }
             value
-        });
+        })?;
         let missing: Vec<String> = missing.into_inner().into_iter().collect();
         if missing.is_empty() { Ok(expanded) } else { Err(format!("missing value for {}", missing.join(", "))) }
     }
@@ -77,9 +85,11 @@ impl Environment {
     }
 
     fn set(&mut self, name: &str, value: String) {
-        match self.pairs.iter_mut().find(|(known, _)| known == name) {
-            Some((_, known)) => *known = value,
-            None => self.pairs.push((name.into(), value)),
+        if let Some(place) = self.places.get(name) {
+            self.pairs[*place].1 = value;
+        } else {
+            self.places.insert(name.into(), self.pairs.len());
+            self.pairs.push((name.into(), value));
         }
     }
 
@@ -96,7 +106,9 @@ impl Environment {
                 None
             };
             for (key, value) in data.into_iter().flatten() {
-                self.set(&format!("{prefix}{key}"), String::from_utf8_lossy(&value).into_owned());
+                let value = String::from_utf8_lossy(value);
+                self.budget.spend(VARIABLE_BYTES + prefix.len() + key.len() + value.len())?;
+                self.set(&format!("{prefix}{key}"), value.into_owned());
             }
         }
         Ok(())
@@ -119,8 +131,8 @@ fn value_from(
 ) -> Result<Option<String>, String> {
     let Some(source) = &variable.value_from else { return Ok(None) };
     let namespace = downward.pod.namespace();
-    let pick = |data: Option<Data>, key: &str| {
-        data.and_then(|mut data| data.remove(key)).map(|value| String::from_utf8_lossy(&value).into_owned())
+    let pick = |data: Option<&Data>, key: &str| {
+        data.and_then(|data| data.get(key)).map(|value| String::from_utf8_lossy(value).into_owned())
     };
     if let Some(field) = &source.field_ref {
         downward.field(&field.field_path).map(Some)
@@ -144,15 +156,23 @@ fn value_from(
 }
 
 /// The variables of Services: the API server's always, a namespace's where links are wanted.
-fn service_variables(objects: &Objects, namespace: Option<&str>) -> BTreeMap<String, String> {
+fn service_variables(
+    objects: &Objects,
+    namespace: Option<&str>,
+    budget: &Budget,
+) -> Result<BTreeMap<String, String>, String> {
     let mut variables = BTreeMap::new();
     if let Some(service) = objects.service("default", "kubernetes") {
         add_service(&mut variables, "kubernetes", &service);
     }
     for (name, service) in namespace.into_iter().flat_map(|namespace| objects.services(namespace)) {
-        add_service(&mut variables, name, &service);
+        let mut own = BTreeMap::new();
+        add_service(&mut own, name, &service);
+        let bytes = own.iter().map(|(name, value)| VARIABLE_BYTES + name.len() + value.len()).sum();
+        budget.spend(bytes).map_err(|why| format!("{why}: set enableServiceLinks to false"))?;
+        variables.extend(own);
     }
-    variables
+    Ok(variables)
 }
 
 fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &Value) {
@@ -183,7 +203,10 @@ fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &V
 }
 
 /// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and what is unknown stays.
-fn expand<'a>(text: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
+fn expand<'a>(text: &str, budget: &Budget, lookup: impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
+    budget.spend(text.len())?;
+    // A search for `)` from each `$(` behind the last one would be quadratic.
+    let unclosed = text.rsplit(')').next().map_or(0, str::len);
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -192,8 +215,11 @@ fn expand<'a>(text: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
         if let Some(after) = rest.strip_prefix('$') {
             out.push('$');
             rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
+        } else if let Some((name, after)) =
+            rest.strip_prefix('(').filter(|inner| inner.len() > unclosed).and_then(|inner| inner.split_once(')'))
+        {
             if let Some(value) = lookup(name) {
+                budget.spend(value.len())?;
                 out.push_str(value);
             } else {
                 out.push_str("$(");
@@ -206,7 +232,7 @@ fn expand<'a>(text: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
         }
     }
     out.push_str(rest);
-    out
+    Ok(out)
 }
 
 #[cfg(test)]
@@ -225,7 +251,7 @@ mod tests {
             ("$(A", "$(A"),
             ("$$$(A)", "$1"),
         ] {
-            assert_eq!(expand(text, lookup), expanded, "{text}");
+            assert_eq!(expand(text, &Budget::of_container(1), lookup).unwrap(), expanded, "{text}");
         }
     }
 

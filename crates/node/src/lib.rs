@@ -10,6 +10,7 @@ pub mod runtime;
 mod address;
 mod admission;
 mod agent;
+mod budget;
 mod checkpoint;
 mod config;
 mod container;

@@ -1,7 +1,7 @@
 //! The ConfigMaps, Secrets, Services and RuntimeClasses that the API server told of.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use bytes::Bytes;
@@ -14,7 +14,14 @@ use crate::ObjectCheckpoint;
 /// What pods read: objects by key. Its bound is the API server's: it holds what is watched.
 #[derive(Debug, Default)]
 pub(crate) struct Objects {
-    by_key: BTreeMap<ObjectKey, Arc<Object>>,
+    by_key: BTreeMap<ObjectKey, Known>,
+}
+
+#[derive(Debug)]
+struct Known {
+    object: Arc<Object>,
+    /// Decoded at the first use and shared, because pods may refer to one object thousands of times.
+    data: OnceLock<Data>,
 }
 
 /// A ConfigMap's or a Secret's data: keys with their contents.
@@ -29,8 +36,8 @@ impl Objects {
     /// Takes an object, unless a newer state of it is known.
     pub(crate) fn insert(&mut self, object: Arc<Object>) {
         let known = self.by_key.get(object.key());
-        if known.is_none_or(|known| known.revision() <= object.revision()) {
-            self.by_key.insert(object.key().clone(), object);
+        if known.is_none_or(|known| known.object.revision() <= object.revision()) {
+            self.by_key.insert(object.key().clone(), Known { object, data: OnceLock::new() });
         }
     }
 
@@ -39,35 +46,40 @@ impl Objects {
     }
 
     /// The data of a ConfigMap, `binaryData` included.
-    pub(crate) fn config_map(&self, namespace: &str, name: &str) -> Option<Data> {
-        let object = self.by_key.get(&ObjectKey::new(CONFIG_MAPS, namespace, name))?.value(None);
-        let mut data: Data = entries(&object["data"]).map(|(k, v)| (k, Bytes::from(v.to_owned()))).collect();
-        data.extend(entries(&object["binaryData"]).filter_map(|(k, v)| Some((k, decode(v)?))));
-        Some(data)
+    pub(crate) fn config_map(&self, namespace: &str, name: &str) -> Option<&Data> {
+        let known = self.by_key.get(&ObjectKey::new(CONFIG_MAPS, namespace, name))?;
+        Some(known.data.get_or_init(|| {
+            let object = known.object.value(None);
+            let mut data: Data = entries(&object["data"]).map(|(k, v)| (k, Bytes::from(v.to_owned()))).collect();
+            data.extend(entries(&object["binaryData"]).filter_map(|(k, v)| Some((k, decode(v)?))));
+            data
+        }))
     }
 
     /// The data of a Secret, decoded.
-    pub(crate) fn secret(&self, namespace: &str, name: &str) -> Option<Data> {
-        let object = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?.value(None);
-        Some(entries(&object["data"]).filter_map(|(k, v)| Some((k, decode(v)?))).collect())
+    pub(crate) fn secret(&self, namespace: &str, name: &str) -> Option<&Data> {
+        let known = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?;
+        Some(known.data.get_or_init(|| {
+            entries(&known.object.value(None)["data"]).filter_map(|(k, v)| Some((k, decode(v)?))).collect()
+        }))
     }
 
     /// The type and the data of a Secret, decoded.
-    pub(crate) fn secret_of_type(&self, namespace: &str, name: &str) -> Option<(String, Data)> {
-        let object = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?.value(None);
+    pub(crate) fn secret_of_type(&self, namespace: &str, name: &str) -> Option<(String, &Data)> {
+        let object = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?.object.value(None);
         let kind = object["type"].as_str().unwrap_or("Opaque").to_owned();
         Some((kind, self.secret(namespace, name)?))
     }
 
     /// The handler of a RuntimeClass.
     pub(crate) fn runtime_handler(&self, class: &str) -> Option<String> {
-        let object = self.by_key.get(&ObjectKey::new(RUNTIME_CLASSES, "", class))?.value(None);
+        let object = self.by_key.get(&ObjectKey::new(RUNTIME_CLASSES, "", class))?.object.value(None);
         object["handler"].as_str().map(str::to_owned)
     }
 
     /// One Service.
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Option<Value> {
-        self.by_key.get(&ObjectKey::new(SERVICES, namespace, name)).map(|service| service.value(None))
+        self.by_key.get(&ObjectKey::new(SERVICES, namespace, name)).map(|service| service.object.value(None))
     }
 
     /// The Services of a namespace with their names, in name order.
@@ -75,7 +87,7 @@ impl Objects {
         self.by_key
             .range(ObjectKey::new(SERVICES, namespace, "")..)
             .take_while(move |(key, _)| key.resource == SERVICES && &*key.namespace == namespace)
-            .map(|(key, service)| (&*key.name, service.value(None)))
+            .map(|(key, service)| (&*key.name, service.object.value(None)))
     }
 
     /// The objects that pods read, for the checkpoint: `wanted` says of which key.
@@ -83,7 +95,7 @@ impl Objects {
         self.by_key
             .iter()
             .filter(|(key, _)| wanted(key))
-            .map(|(key, object)| ObjectCheckpoint {
+            .map(|(key, Known { object, .. })| ObjectCheckpoint {
                 resource: key.resource.clone(),
                 object: Arc::new(object.value(None)),
             })

@@ -1,12 +1,13 @@
 //! What a pod's volumes hold.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::{ObjectKey, Quantity};
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Volume, VolumeProjection};
 
+use crate::budget::{self, Budget};
 use crate::credentials;
 use crate::downward::Downward;
 use crate::objects::{Data, Objects};
@@ -18,6 +19,8 @@ use crate::runtime::{VolumeFile, VolumeSource};
 const DEFAULT_MODE: i32 = 0o644;
 /// The mode of a file with a token.
 const TOKEN_MODE: i32 = 0o600;
+/// The bytes that a file or folder costs beside its contents: a block of the disk.
+const ENTRY_BYTES: usize = 4_096;
 
 /// What a volume is made of; without `tokens` the files that would hold some are left out, and without `host_paths` no volume is a
 /// path of the node. The error is the end of the `FailedMount` Event's sentence.
@@ -27,9 +30,19 @@ pub(crate) fn contents(
     tokens: Option<&Tokens>,
     host_paths: bool,
     downward: Downward<'_>,
+    budget: &Budget,
 ) -> Result<VolumeSource, String> {
     let namespace = downward.pod.namespace();
-    let mut files = Files { namespace, objects, tokens, downward, mode: DEFAULT_MODE, contents: Vec::new() };
+    let mut files = Files {
+        namespace,
+        objects,
+        tokens,
+        downward,
+        mode: DEFAULT_MODE,
+        contents: Vec::new(),
+        places: BTreeMap::new(),
+        budget,
+    };
     if let Some(source) = &volume.empty_dir {
         let limit = source.size_limit.as_ref().and_then(|limit| limit.0.parse::<Quantity>().ok());
         let size_limit = limit.and_then(|limit| u64::try_from(limit.units()).ok()).filter(|limit| *limit > 0);
@@ -111,6 +124,9 @@ struct Files<'a> {
     downward: Downward<'a>,
     mode: i32,
     contents: Vec<VolumeFile>,
+    /// The index of each path in `contents`.
+    places: BTreeMap<String, usize>,
+    budget: &'a Budget,
 }
 
 impl Files<'_> {
@@ -145,7 +161,7 @@ impl Files<'_> {
 
     fn keys(
         &mut self,
-        data: Option<Data>,
+        data: Option<&Data>,
         items: Option<&[KeyToPath]>,
         optional: Option<bool>,
         (kind, key_kind): (&str, &str),
@@ -157,7 +173,7 @@ impl Files<'_> {
         };
         let Some(items) = items else {
             for (key, contents) in data {
-                self.add(&key, contents, None)?;
+                self.add(key, contents.clone(), None)?;
             }
             return Ok(());
         };
@@ -191,8 +207,14 @@ impl Files<'_> {
             return Err(format!("the path {path:?} leads out of the volume"));
         }
         let mode = mode.unwrap_or(self.mode).cast_unsigned();
-        self.contents.retain(|file| file.path != path);
-        self.contents.push(VolumeFile { path: path.into(), contents, mode });
+        self.budget.spend(budget::levels(path)? * ENTRY_BYTES + contents.len())?;
+        let file = VolumeFile { path: path.into(), contents, mode };
+        if let Some(place) = self.places.get(path) {
+            self.contents[*place] = file;
+        } else {
+            self.places.insert(path.into(), self.contents.len());
+            self.contents.push(file);
+        }
         Ok(())
     }
 }

@@ -261,6 +261,9 @@ fn unpack(preopens: &[Preopen], folder: &str, stdin: &mut dyn Read) -> io::Resul
         }
         let name_inside = name.strip_prefix("/").unwrap_or(&name);
         let path = base.join(name_inside);
+        if path.components().count() > DEPTH_MAX {
+            return Err(named(io::Error::other("the name is too deep")));
+        }
         place(&dir, &path, &mut entry).map_err(named)?;
     }
     Ok(())
@@ -384,6 +387,17 @@ mod tests {
             assert_eq!(code, TAR_FAILED, "{name}: {err}");
         }
         assert!(!Path::new("/etc/escaped").exists());
+    }
+
+    #[test]
+    fn a_name_of_too_many_levels_is_refused() {
+        let (_dir, preopens) = volume(false);
+        let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+        header.set_size(0);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, ["a"; DEPTH_MAX + 1].join("/"), io::empty()).unwrap();
+        let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+        assert_eq!((code, err.contains("too deep")), (TAR_FAILED, true));
     }
 
     #[test]

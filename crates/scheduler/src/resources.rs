@@ -111,10 +111,11 @@ fn total(pod: &Value, request: impl Fn(&Value) -> Resources) -> Resources {
         let own = request(&container["resources"]["requests"]);
         if container["restartPolicy"] == "Always" {
             sidecars.add(&own);
-            peak.raise_to(&sidecars);
         } else {
-            let mut at_once = own;
-            at_once.add(&sidecars);
+            // The sum covers the sidecars' other resources. Going over them for each container would be quadratic.
+            let shared = own.extended.keys().filter_map(|name| Some((name.clone(), *sidecars.extended.get(name)?)));
+            let mut at_once = Resources { extended: shared.collect(), ..sidecars };
+            at_once.add(&own);
             peak.raise_to(&at_once);
         }
     }

@@ -2,6 +2,7 @@
 #![expect(clippy::needless_raw_string_hashes, reason = "that is how expect-test writes them")]
 
 mod agent_restart;
+mod bounds;
 mod containers;
 mod ending;
 mod harness;

@@ -8,6 +8,7 @@ use coracle_base::Instant;
 use serde_json::Value;
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
+use crate::budget::Budget;
 use crate::container::runtime_of_container;
 use crate::downward::Downward;
 use crate::pod_spec::PodView;
@@ -227,12 +228,13 @@ impl PodWorker {
     pub(super) fn refresh_volumes(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let now = context.now.mono;
+        let budget = Budget::of_volumes();
         for volume in pod.spec.volumes.iter().flatten() {
             let downward = Downward { pod: &pod, config: &context.shared.config, address: self.address };
             let tokens = context.shared.config.service_account_tokens.then_some(&self.tokens);
             let runtime = self.runtime.and_then(|runtime| context.shared.config.runtimes.get(&runtime));
             let host_paths = runtime.is_some_and(|info| info.features.contains(&RuntimeFeature::HostPaths));
-            let wanted = contents(volume, &context.shared.objects, tokens, host_paths, downward);
+            let wanted = contents(volume, &context.shared.objects, tokens, host_paths, downward, &budget);
             let known = self.volumes.get(&volume.name);
             let again = known.and_then(|known| known.retry).is_some_and(|retry| retry <= now);
             if known.is_some_and(|known| known.wanted == wanted) && !again {
