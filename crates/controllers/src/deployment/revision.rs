@@ -75,7 +75,7 @@ impl Rollout<'_> {
     /// Keeps the new set's annotations and the deployment's revision right. Without a new set, makes it if `create` is asked for;
     /// whether there was a set already.
     pub(super) fn keep_revisions(&mut self, create: bool) -> bool {
-        let revision = 1 + self.old().map(|index| self.sets[index].revision()).max().unwrap_or(0);
+        let revision = self.old().map(|index| self.sets[index].revision()).max().unwrap_or(0).saturating_add(1);
         let Some(index) = self.new else {
             if create {
                 self.create_set(revision);

@@ -17,7 +17,8 @@ pub(super) fn fenceposts(deployment: &Value, replicas: i64) -> (i64, i64) {
         Value::Number(number) => number.as_i64().unwrap_or(0),
         Value::String(text) => {
             let percent: i64 = text.trim_end_matches('%').parse().unwrap_or(0);
-            let hundredths = percent.saturating_mul(replicas);
+            // A count of replicas is an int32, so sums and products of two fit.
+            let hundredths = percent.saturating_mul(replicas).min(i64::from(i32::MAX) * 100);
             if up { (hundredths + 99).div_euclid(100) } else { hundredths.div_euclid(100) }
         }
         _ if up => (25 * replicas + 99).div_euclid(100),
@@ -118,5 +119,15 @@ impl Rollout<'_> {
             && sum("replicas") == self.replicas
             && sum("availableReplicas") == self.replicas
             && number(&self.value["status"]["observedGeneration"], 0) >= self.object.metadata().generation
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_surge_of_any_percentage_is_a_count_of_replicas() {
+        let rolling = serde_json::json!({"maxSurge": format!("{}%", i64::MAX), "maxUnavailable": 0});
+        let deployment = serde_json::json!({"spec": {"strategy": {"rollingUpdate": rolling}}});
+        assert_eq!(super::fenceposts(&deployment, 2), (i32::MAX.into(), 0));
     }
 }

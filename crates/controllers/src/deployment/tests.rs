@@ -184,3 +184,17 @@ fn a_deployment_of_none_scales_up_again() {
     assert!(h.world.log.contains("Scaled up replica set"));
     assert!(h.world.log.contains(" from 0 to 3"));
 }
+
+#[test]
+fn a_rollout_goes_on_from_the_highest_revision() {
+    let mut h = harness("deployment/web replicas=1");
+    run_to_the_end(&mut h);
+    let view = h.world.view();
+    let set = view.list(&REPLICA_SETS, None).next().unwrap();
+    let annotations = serde_json::json!({"deployment.kubernetes.io/revision": i64::MAX.to_string()});
+    let body = serde_json::json!({"metadata": {"annotations": annotations}});
+    h.world.act(&crate::object::patch(set, None, body)).unwrap();
+    h.apply("deployment/web image=v2");
+    run_to_the_end(&mut h);
+    assert_eq!(sizes(&h).len(), 2);
+}
