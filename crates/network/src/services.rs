@@ -34,6 +34,8 @@ use wanted::{Behind, Door, Purpose};
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The name that events come from.
 const COMPONENT: &str = "coracle-node-ports";
+/// The ports that a machine opens for all services.
+const PORTS_MAX: usize = 8_192;
 
 /// Opens the ports of Services on an address of this machine, and serves them until the member stops.
 pub fn serve(
@@ -81,6 +83,15 @@ struct Slot {
     open: Option<Arc<Open>>,
 }
 
+/// How many ports services get. Each is an open file, and the log and the API need most of the process's files.
+fn room() -> usize {
+    #[cfg(unix)]
+    if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        return (files / 4).min(PORTS_MAX as u64) as usize;
+    }
+    PORTS_MAX
+}
+
 #[derive(Debug)]
 struct Ports {
     plane: Arc<DataPlane>,
@@ -90,13 +101,24 @@ struct Ports {
     open: Arc<OpenPorts>,
     /// The services that were told that another has their port.
     clashed: BTreeSet<(Door, ObjectKey)>,
+    /// The services that were told that the machine has no room for their ports.
+    crowded_out: BTreeSet<ObjectKey>,
     reporter: Reporter,
 }
 
 impl Ports {
     fn new(plane: Arc<DataPlane>, address: IpAddr, opens: Opens, open: Arc<OpenPorts>) -> Self {
         let reporter = Reporter::new(&plane, COMPONENT);
-        Self { plane, address, opens, slots: BTreeMap::new(), open, clashed: BTreeSet::new(), reporter }
+        Self {
+            plane,
+            address,
+            opens,
+            slots: BTreeMap::new(),
+            open,
+            clashed: BTreeSet::new(),
+            crowded_out: BTreeSet::new(),
+            reporter,
+        }
     }
 
     async fn run(mut self) {
@@ -127,7 +149,8 @@ impl Ports {
     async fn follow(&mut self, view: &View) {
         let own: BTreeSet<IpAddr> =
             if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect();
-        let wanted = wanted::wanted(view, self.address, &own);
+        let room = room();
+        let wanted = wanted::wanted(view, self.address, &own, room);
         self.slots.retain(|door, slot| wanted.doors.get(door) == Some(&slot.behind));
         for (door, behind) in wanted.doors {
             let slot = self.slots.get(&door);
@@ -146,6 +169,11 @@ impl Ports {
             };
             self.slots.insert(door, Slot { behind, open });
         }
+        for service in &wanted.crowded_out - &self.crowded_out {
+            let message = format!("not all ports are opened: this machine opens at most {room} ports for services");
+            self.report(view, &service, "TooManyPorts", message).await;
+        }
+        self.crowded_out = wanted.crowded_out;
         let clashes = wanted.clashes.into_iter();
         let before = std::mem::take(&mut self.clashed);
         for (door, behind, owner) in clashes {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICES;
@@ -50,7 +51,7 @@ pub(super) struct Behind {
     pub(super) port: u16,
     pub(super) purpose: Purpose,
     /// From where clients may come; empty: from anywhere.
-    pub(super) sources: Vec<String>,
+    pub(super) sources: Arc<[String]>,
 }
 
 /// The open ports that are wanted, and those that a service does not get because another has them.
@@ -59,10 +60,13 @@ pub(super) struct Wanted {
     pub(super) doors: BTreeMap<Door, Behind>,
     /// The port, the service that does not get it, and the service that has it.
     pub(super) clashes: Vec<(Door, Behind, ObjectKey)>,
+    /// The services that do not get all their ports, because the machine has no room for more.
+    pub(super) crowded_out: BTreeSet<ObjectKey>,
 }
 
 /// What all services want, on an address that node ports are opened at, of a machine with these addresses.
-pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>) -> Wanted {
+/// At most `room` ports are wanted.
+pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>, room: usize) -> Wanted {
     let mut wishes = Vec::new();
     for object in view.list(&SERVICES, None) {
         if object.metadata().deletion_timestamp.is_some() {
@@ -79,6 +83,7 @@ pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>) -> Wa
     let mut wanted = Wanted::default();
     for (_, door, behind) in wishes {
         match wanted.doors.get(&door) {
+            None if wanted.doors.len() >= room => drop(wanted.crowded_out.insert(behind.service)),
             None => drop(wanted.doors.insert(door, behind)),
             Some(owner) if owner.service == behind.service => {}
             Some(owner) => wanted.clashes.push((door, behind, owner.service.clone())),
@@ -90,10 +95,12 @@ pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>) -> Wa
 fn wishes_of(key: &ObjectKey, service: &Service, address: IpAddr, own: &BTreeSet<IpAddr>) -> Vec<(Door, Behind)> {
     let spec = &service.spec;
     let mut wishes = Vec::new();
+    let ranges: Arc<[String]> = spec.load_balancer_source_ranges.as_deref().unwrap_or_default().into();
+    let externals: BTreeSet<&IpAddr> = spec.external_ips.iter().flatten().collect();
     let mut wish = |address, port, protocol, behind, purpose| {
         let sources = match purpose {
-            Purpose::LoadBalancer => spec.load_balancer_source_ranges.clone().unwrap_or_default(),
-            _ => Vec::new(),
+            Purpose::LoadBalancer => Arc::clone(&ranges),
+            _ => Arc::default(),
         };
         wishes
             .push((Door { address, port, protocol }, Behind { service: key.clone(), port: behind, purpose, sources }));
@@ -107,7 +114,7 @@ fn wishes_of(key: &ObjectKey, service: &Service, address: IpAddr, own: &BTreeSet
         if is_balanced {
             wish(address, number, protocol, number, Purpose::LoadBalancer);
         }
-        for external in spec.external_ips.iter().flatten() {
+        for &external in &externals {
             // Where node ports are for this machine alone, so are these.
             if own.contains(external) && (address.is_unspecified() || address == *external) {
                 wish(*external, number, protocol, number, Purpose::ExternalAddress);

@@ -26,7 +26,7 @@ fn service(name: &str, created: &str, spec: Value) -> Value {
 #[track_caller]
 fn check(services: &[Value], address: &str, expected: &[&str]) -> Wanted {
     let own = BTreeSet::from(["192.0.2.1".parse().unwrap()]);
-    let wanted = wanted(&view(services), address.parse().unwrap(), &own);
+    let wanted = wanted(&view(services), address.parse().unwrap(), &own, usize::MAX);
     let one = |(door, behind): (&Door, &Behind)| {
         let protocol = if door.protocol == Protocol::Tcp { "tcp" } else { "udp" };
         let name = format!("{}:{}", behind.service.name, behind.port);
@@ -61,7 +61,7 @@ fn a_load_balancers_ports_are_opened_unless_somebody_else_balances_it() {
         &["tcp 0.0.0.0:80 load balancer port web:80", "tcp 0.0.0.0:30999 health check node port other:0"],
     );
     let balanced = wanted.doors.values().find(|behind| behind.purpose == Purpose::LoadBalancer).unwrap();
-    assert_eq!(balanced.sources, ["192.0.2.0/24"]);
+    assert_eq!(*balanced.sources, ["192.0.2.0/24"]);
 }
 
 #[test]
@@ -90,4 +90,13 @@ fn external_addresses_of_this_machine_are_opened_where_node_ports_are_for_others
     let services = [service("web", "00", spec)];
     check(&services, "0.0.0.0", &["tcp 192.0.2.1:80 external port web:80"]);
     check(&services, "127.0.0.1", &[]);
+}
+
+#[test]
+fn the_youngest_service_loses_ports_when_the_machine_has_no_room() {
+    let spec = |first: u16| json!({"type": "LoadBalancer", "ports": [{"port": first}, {"port": first + 1}]});
+    let view = view(&[service("new", "02", spec(80)), service("old", "01", spec(90))]);
+    let wanted = wanted(&view, "127.0.0.1".parse().unwrap(), &BTreeSet::new(), 3);
+    assert_eq!(wanted.doors.keys().map(|door| door.port).collect::<Vec<_>>(), [80, 90, 91]);
+    assert_eq!(wanted.crowded_out, BTreeSet::from([ObjectKey::new(SERVICES, "shop", "new")]));
 }
