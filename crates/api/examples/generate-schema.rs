@@ -1,53 +1,61 @@
-//! Makes `src/schema/builtin.tsv` and `src/registry/builtin.tsv` out of the published facts about Kubernetes' built-in kinds.
+//! Makes the schema types, the registry rows and the constants of all published kinds from the tables in `facts/`.
 //!
-//! `cargo run -p coracle-api --example generate-schema -- FACTS_FOLDER crates/api/src`
+//! `cargo run -p coracle-api --example generate-schema`
 //!
-//! The facts are three tables (`schema.tsv`, `resources.tsv`, `proto_only.tsv`) extracted from the discovery documents, the
-//! OpenAPI v3 documents, the protobuf schemas and the Go type declarations of Kubernetes 1.36. What Coracle serves out of them is
-//! decided here, in the constants below. The formats of the two files are described where they are read: `schema/table.rs` and
-//! `registry/table.rs`.
+//! `schema/table.rs` and `registry/table.rs` describe the formats. The generator does not decide which kinds are served:
+//! `registry/served.txt` does.
 
 #![expect(clippy::disallowed_methods, reason = "a program of its own: it reads the facts and writes the tables")]
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// The API groups whose types are kept, as their names begin.
-const PACKAGES: [&str; 15] = [
-    "io.k8s.api.apps.v1.",
-    "io.k8s.api.authentication.v1.",
-    "io.k8s.api.authorization.v1.",
-    "io.k8s.api.autoscaling.v1.",
-    "io.k8s.api.batch.v1.",
-    "io.k8s.api.coordination.v1.",
-    "io.k8s.api.core.v1.",
-    "io.k8s.api.discovery.v1.",
-    "io.k8s.api.events.v1.",
-    "io.k8s.api.networking.v1.",
-    "io.k8s.api.node.v1.",
-    "io.k8s.api.policy.v1.",
-    "io.k8s.api.rbac.v1.",
-    "io.k8s.api.scheduling.v1.",
-    "io.k8s.apimachinery.pkg.apis.meta.v1.",
+/// The beginnings of full type names, which the table leaves out.
+const PREFIXES: [&str; 4] = [
+    "io.k8s.api.",
+    "io.k8s.apimachinery.pkg.apis.",
+    "io.k8s.apiextensions-apiserver.pkg.apis.",
+    "io.k8s.kube-aggregator.pkg.apis.",
 ];
 
 /// The feature gates that are on by default in Kubernetes 1.36; values of fields of any other are read and dropped.
-const GATES_ON: [&str; 10] = [
+const GATES_ON: &[&str] = &[
+    "CRDValidationRatcheting",
+    "CSIServiceAccountTokenSecrets",
+    "CSIStorageCapacity",
     "ContainerRestartRules",
+    "CustomResourceFieldSelectors",
+    "DRAAdminAccess",
+    "DRAConsumableCapacity",
+    "DRADeviceBindingConditions",
+    "DRADeviceTaints",
+    "DRAExtendedResource",
+    "DRAPartitionableDevices",
+    "DRAPrioritizedList",
+    "DRAResourceClaimDeviceStatus",
     "DynamicResourceAllocation",
     "EnvFiles",
+    "HPAConfigurableTolerance",
     "HostnameOverride",
     "InPlacePodVerticalScaling",
     "MaxUnavailableStatefulSet",
+    "MutableCSINodeAllocatableCount",
     "PodLevelResources",
     "SELinuxChangePolicy",
+    "SELinuxMountReadWriteOncePod",
     "SupplementalGroupsPolicy",
     "VolumeAttributesClass",
 ];
 
 /// The types that are one value under server-side apply wherever they stand (`+structType=atomic`).
-const ATOMIC: [&str; 22] = [
+const ATOMIC: &[&str] = &[
+    "admissionregistration.v1.MatchResources",
+    "admissionregistration.v1.NamedRuleWithOperations",
+    "admissionregistration.v1.ParamKind",
+    "admissionregistration.v1.ParamRef",
+    "admissionregistration.v1.Variable",
     "autoscaling.v1.CrossVersionObjectReference",
     "core.v1.ConfigMapKeySelector",
     "core.v1.EndpointAddress",
@@ -72,43 +80,29 @@ const ATOMIC: [&str; 22] = [
     "rbac.v1.Subject",
 ];
 
-/// What is served: group, plural, and the subresources of the published ones that Coracle has. In the order of discovery's groups.
-const SERVED: [(&str, &str, &[&str]); 31] = [
-    ("", "bindings", &[]),
-    ("", "configmaps", &[]),
-    ("", "endpoints", &[]),
-    ("", "events", &[]),
-    ("", "namespaces", &["finalize", "status"]),
-    ("", "nodes", &["status"]),
-    (
-        "",
-        "pods",
-        &["attach", "binding", "ephemeralcontainers", "eviction", "exec", "log", "portforward", "proxy", "status"],
-    ),
-    ("", "secrets", &[]),
-    ("", "serviceaccounts", &["token"]),
-    ("", "services", &["proxy", "status"]),
-    ("apps", "controllerrevisions", &[]),
-    ("apps", "deployments", &["scale", "status"]),
-    ("apps", "replicasets", &["scale", "status"]),
-    ("events.k8s.io", "events", &[]),
-    ("authentication.k8s.io", "selfsubjectreviews", &[]),
-    ("authentication.k8s.io", "tokenreviews", &[]),
-    ("authorization.k8s.io", "localsubjectaccessreviews", &[]),
-    ("authorization.k8s.io", "selfsubjectaccessreviews", &[]),
-    ("authorization.k8s.io", "selfsubjectrulesreviews", &[]),
-    ("authorization.k8s.io", "subjectaccessreviews", &[]),
-    ("networking.k8s.io", "ingressclasses", &[]),
-    ("networking.k8s.io", "ingresses", &["status"]),
-    ("networking.k8s.io", "networkpolicies", &[]),
-    ("rbac.authorization.k8s.io", "clusterrolebindings", &[]),
-    ("rbac.authorization.k8s.io", "clusterroles", &[]),
-    ("rbac.authorization.k8s.io", "rolebindings", &[]),
-    ("rbac.authorization.k8s.io", "roles", &[]),
-    ("scheduling.k8s.io", "priorityclasses", &[]),
-    ("coordination.k8s.io", "leases", &[]),
-    ("node.k8s.io", "runtimeclasses", &[]),
-    ("discovery.k8s.io", "endpointslices", &[]),
+/// The groups in the order of discovery.
+const GROUPS: &[&str] = &[
+    "",
+    "apiregistration.k8s.io",
+    "apps",
+    "events.k8s.io",
+    "authentication.k8s.io",
+    "authorization.k8s.io",
+    "autoscaling",
+    "batch",
+    "certificates.k8s.io",
+    "networking.k8s.io",
+    "policy",
+    "rbac.authorization.k8s.io",
+    "storage.k8s.io",
+    "admissionregistration.k8s.io",
+    "apiextensions.k8s.io",
+    "scheduling.k8s.io",
+    "coordination.k8s.io",
+    "node.k8s.io",
+    "discovery.k8s.io",
+    "resource.k8s.io",
+    "flowcontrol.apiserver.k8s.io",
 ];
 
 /// The resources where a PUT of an object that is not there creates it.
@@ -129,13 +123,17 @@ type Row = BTreeMap<String, String>;
 type AnyError = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), AnyError> {
-    let mut arguments = std::env::args_os().skip(1).map(PathBuf::from);
-    let (Some(facts), Some(out), None) = (arguments.next(), arguments.next(), arguments.next()) else {
-        return Err("usage: generate-schema FACTS_FOLDER OUTPUT_FOLDER".into());
-    };
+    let top = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (facts, out) = (top.join("facts"), top.join("src"));
     let schema = read_table(&facts.join("schema.tsv"))?;
     let proto_only = read_table(&facts.join("proto_only.tsv"))?;
-    let resources = read_table(&facts.join("resources.tsv"))?;
+    let mut resources = read_table(&facts.join("resources.tsv"))?;
+    if let Some(row) = resources.iter().find(|row| !GROUPS.contains(&row["group"].as_str())) {
+        return Err(format!("the group {:?} has no place in discovery", row["group"]).into());
+    }
+    resources
+        .sort_by_key(|row| (GROUPS.iter().position(|group| *group == row["group"]), Reverse(row["version"].clone())));
+    write(&out.join("resources/builtin.rs"), &constants(&resources)?)?;
     write(&out.join("schema/builtin.tsv"), &schema_table(&schema, &proto_only)?)?;
     write(&out.join("registry/builtin.tsv"), &registry_table(&resources)?)
 }
@@ -157,12 +155,12 @@ fn write(path: &Path, text: &str) -> Result<(), AnyError> {
 
 /// `io.k8s.api.core.v1.Pod` as the table names it: `core.v1.Pod`.
 fn short(name: &str) -> &str {
-    name.strip_prefix("io.k8s.api.").or_else(|| name.strip_prefix("io.k8s.apimachinery.pkg.apis.")).unwrap_or(name)
+    PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name)
 }
 
-/// Whether a row's type is one of the kept groups', and no scalar (which are shapes of their own).
+/// Whether a row's type belongs to an API group, and is no scalar (which are shapes of their own).
 fn type_is_kept(row: &Row) -> bool {
-    PACKAGES.iter().any(|package| row["type"].starts_with(package))
+    PREFIXES.iter().any(|prefix| row["type"].starts_with(prefix))
         && !(row["field"].is_empty() && shape(&row["type"]).is_ok_and(|shape| !shape.contains('.')))
         && row["type"] != "io.k8s.apimachinery.pkg.apis.meta.v1.Patch"
 }
@@ -227,6 +225,7 @@ fn shape(json_type: &str) -> Result<String, AnyError> {
         "io.k8s.apimachinery.pkg.apis.meta.v1.Time" => "time",
         "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime" => "micro-time",
         "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1" | "io.k8s.apimachinery.pkg.runtime.RawExtension" => "any",
+        name if short(name) == "apiextensions.v1.JSON" || name.contains(".JSONSchemaPropsOr") => "any",
         name if name.starts_with("io.k8s.") => short(name),
         other => return Err(format!("no shape for {other:?}").into()),
     }
@@ -276,6 +275,14 @@ fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
 fn nested_line(member: &Row, fields: &[&Row], schema: &[Row], proto_only: &[Row]) -> Option<String> {
     let (package, _) = member["type"].rsplit_once('.')?;
     let message = format!("{package}.{}", member["proto_type"]);
+    // The message nests another one in its turn.
+    if schema.iter().any(|row| row["type"] == message)
+        && proto_only.iter().any(|row| row["type"] == message)
+        && !fields.is_empty()
+        && member["proto_field"].eq_ignore_ascii_case(&member["proto_type"])
+    {
+        return Some(format!("\t=\t{}\t{}", member["proto_number"], short(&message)));
+    }
     let known: BTreeSet<&str> = fields.iter().map(|row| row["field"].as_str()).collect();
     let (in_schema, in_proto) = (schema.iter(), proto_only.iter());
     let members: BTreeMap<u32, &str> = in_schema
@@ -295,21 +302,10 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
     let mut out = String::from(
         "# Made by the example generate-schema of this crate; its format is described in table.rs. Do not edit.\n",
     );
-    for (group, plural, subresources) in SERVED {
-        let row = resources
-            .iter()
-            .find(|row| row["group"] == group && row["version"] == "v1" && row["plural"] == plural)
-            .ok_or_else(|| format!("no resource {plural:?} of group {group:?}"))?;
+    for row in resources {
+        let (group, plural) = (row["group"].as_str(), row["plural"].as_str());
         // Events are kept once, as core/v1; events.k8s.io is another view of them.
         let stored_group = if plural == "events" { "" } else { group };
-        let published: Vec<&str> = row["subresources"].split(';').collect();
-        let kept: Vec<&str> = published
-            .into_iter()
-            .filter(|entry| subresources.iter().any(|name| entry.starts_with(&format!("{name}="))))
-            .collect();
-        if kept.len() != subresources.len() {
-            return Err(format!("{plural}: not all of {subresources:?} are published").into());
-        }
         let put_creates = if CREATE_ON_UPDATE.contains(&plural) { "1" } else { "" };
         let cells = [
             group,
@@ -321,7 +317,7 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
             &row["short_names"],
             &row["categories"],
             &row["verbs"],
-            &kept.join(";"),
+            &row["subresources"],
             &row["storage_version_hash"],
             put_creates,
             stored_group,
@@ -329,4 +325,39 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
         writeln!(out, "{}", cells.join("\t").trim_end())?;
     }
     Ok(out)
+}
+
+/// The constants of every resource, in its preferred version.
+fn constants(resources: &[Row]) -> Result<String, AnyError> {
+    let mut lines = BTreeMap::new();
+    for row in resources {
+        let [group, version, plural, kind] = ["group", "version", "plural", "kind"].map(|column| &row[column]);
+        let (mut many, mut one) = (constant_name(plural, kind), constant_name(kind, kind));
+        if many == one {
+            one.push_str("_KIND");
+        }
+        write!(many, ", {one}")?;
+        lines.entry(many).or_insert_with(|| format!("{group:?} {version:?} {plural:?} {kind:?}"));
+    }
+    let mut out = String::from("//! Made by the example generate-schema of this crate. Do not edit.\n\nresources! {\n");
+    for (names, values) in lines {
+        writeln!(out, "    {names}: {values};")?;
+    }
+    Ok(out + "}\n")
+}
+
+/// `word` in upper case, parted where the kind's words begin: `csinodes` of `CSINode` is `CSI_NODES`.
+fn constant_name(word: &str, kind: &str) -> String {
+    let is = |at: usize, case: fn(&u8) -> bool| kind.as_bytes().get(at).is_some_and(case);
+    let mut name = String::new();
+    for (at, letter) in word.char_indices() {
+        if at > 0
+            && is(at, u8::is_ascii_uppercase)
+            && (is(at - 1, u8::is_ascii_lowercase) || is(at + 1, u8::is_ascii_lowercase))
+        {
+            name.push('_');
+        }
+        name.push(letter.to_ascii_uppercase());
+    }
+    name
 }

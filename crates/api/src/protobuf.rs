@@ -144,6 +144,9 @@ fn object(schema: &Schema, id: TypeId, message: &[u8], depth: u32) -> Result<Map
         match schema.proto_member(id, number) {
             Some(ProtoMember::Field(name)) => field(schema, id, name, &payload, &mut object, depth)?,
             Some(ProtoMember::Nested(members)) => nested(schema, id, members, &payload, &mut object, depth)?,
+            Some(ProtoMember::Embedded(inner)) => {
+                object.extend(self::object(schema, *inner, payload.message("an embedded struct")?, depth)?);
+            }
             None => {}
         }
     }

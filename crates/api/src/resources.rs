@@ -1,6 +1,6 @@
-//! The resources that controllers, the scheduler and nodes name in code.
+//! Constants for every published resource and kind, served or not.
 
-use crate::{GroupResource, Gvk};
+use crate::GroupResource;
 
 /// The rows of guests' key-value store, in the namespaces of the ServiceAccounts that they belong to. Nobody serves them: they are
 /// reached through a node's port, and removed by the leader.
@@ -8,6 +8,8 @@ pub const KEY_VALUES: GroupResource = GroupResource::builtin("coracle.dev", "key
 
 macro_rules! resources {
     ($($name:ident, $gvk:ident: $group:literal $version:literal $plural:literal $kind:literal;)*) => {
+        use crate::{GroupResource, Gvk};
+
         $(
             #[doc = concat!("`", $plural, "` of group \"", $group, "\".")]
             pub const $name: GroupResource = GroupResource::builtin($group, $plural);
@@ -23,33 +25,14 @@ macro_rules! resources {
 
         /// The resource of a group and plural, without an allocation, where it is one of these.
         pub fn known(group: &str, resource: &str) -> Option<GroupResource> {
-            [$($name),*].into_iter().chain([KEY_VALUES]).find(|known| known.resource == resource && known.group == group)
+            match (resource, group) {
+                $(($plural, $group) => Some($name),)*
+                _ => Some(super::KEY_VALUES).filter(|known| known.resource == resource && known.group == group),
+            }
         }
     };
 }
 
-resources! {
-    CLUSTER_ROLES, CLUSTER_ROLE: "rbac.authorization.k8s.io" "v1" "clusterroles" "ClusterRole";
-    CLUSTER_ROLE_BINDINGS, CLUSTER_ROLE_BINDING: "rbac.authorization.k8s.io" "v1" "clusterrolebindings" "ClusterRoleBinding";
-    CONFIG_MAPS, CONFIG_MAP: "" "v1" "configmaps" "ConfigMap";
-    CONTROLLER_REVISIONS, CONTROLLER_REVISION: "apps" "v1" "controllerrevisions" "ControllerRevision";
-    DEPLOYMENTS, DEPLOYMENT: "apps" "v1" "deployments" "Deployment";
-    ENDPOINTS, ENDPOINTS_KIND: "" "v1" "endpoints" "Endpoints";
-    ENDPOINT_SLICES, ENDPOINT_SLICE: "discovery.k8s.io" "v1" "endpointslices" "EndpointSlice";
-    EVENTS, EVENT: "" "v1" "events" "Event";
-    INGRESSES, INGRESS: "networking.k8s.io" "v1" "ingresses" "Ingress";
-    INGRESS_CLASSES, INGRESS_CLASS: "networking.k8s.io" "v1" "ingressclasses" "IngressClass";
-    LEASES, LEASE: "coordination.k8s.io" "v1" "leases" "Lease";
-    NAMESPACES, NAMESPACE: "" "v1" "namespaces" "Namespace";
-    NETWORK_POLICIES, NETWORK_POLICY: "networking.k8s.io" "v1" "networkpolicies" "NetworkPolicy";
-    NODES, NODE: "" "v1" "nodes" "Node";
-    PODS, POD: "" "v1" "pods" "Pod";
-    PRIORITY_CLASSES, PRIORITY_CLASS: "scheduling.k8s.io" "v1" "priorityclasses" "PriorityClass";
-    REPLICA_SETS, REPLICA_SET: "apps" "v1" "replicasets" "ReplicaSet";
-    ROLES, ROLE: "rbac.authorization.k8s.io" "v1" "roles" "Role";
-    ROLE_BINDINGS, ROLE_BINDING: "rbac.authorization.k8s.io" "v1" "rolebindings" "RoleBinding";
-    RUNTIME_CLASSES, RUNTIME_CLASS: "node.k8s.io" "v1" "runtimeclasses" "RuntimeClass";
-    SECRETS, SECRET: "" "v1" "secrets" "Secret";
-    SERVICES, SERVICE: "" "v1" "services" "Service";
-    SERVICE_ACCOUNTS, SERVICE_ACCOUNT: "" "v1" "serviceaccounts" "ServiceAccount";
-}
+mod builtin;
+
+pub use builtin::*;

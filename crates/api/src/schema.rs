@@ -12,6 +12,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use table::full_name;
+
 /// A type in a [`Schema`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TypeId(pub u32);
@@ -158,6 +160,8 @@ pub enum ProtoMember {
     Field(String),
     /// A message that JSON does not nest (an embedded Go struct): its own numbers and the names of this type's fields.
     Nested(BTreeMap<u32, String>),
+    /// The same for a message that is a type of the table: all its fields are also this type's.
+    Embedded(TypeId),
 }
 
 /// A table of types.
@@ -180,7 +184,7 @@ pub struct NestedMessage {
     /// Its number there.
     pub number: u32,
     /// Its own numbers, and which of the parent's fields they are.
-    pub members: BTreeMap<u32, String>,
+    pub member: ProtoMember,
 }
 
 impl Schema {
@@ -235,7 +239,7 @@ impl Schema {
         let of_type = |t: &Type| t.fields.values().filter(|f| f.proto_number != 0).map(member).collect();
         let mut all: Vec<BTreeMap<u32, ProtoMember>> = self.types.iter().map(of_type).collect();
         for message in &self.nested {
-            all[message.parent.0 as usize].insert(message.number, ProtoMember::Nested(message.members.clone()));
+            all[message.parent.0 as usize].insert(message.number, message.member.clone());
         }
         all
     }

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 pub use self::listing::Listing;
 use crate::request::negotiate::{Encoding, Form, Media};
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 
 /// From this size on, in stored bytes, a list is written while it is sent.
 const LISTING_BYTES: usize = 256 << 10;
@@ -61,7 +61,7 @@ pub(crate) struct Presenter<'a> {
     /// The resource.
     pub(crate) resource: &'a Resource,
     /// What its kind adds.
-    pub(crate) strategy: &'static dyn Strategy,
+    pub(crate) strategy: &'static Rules,
     /// The representation.
     pub(crate) encoding: Encoding,
     /// The time, for ages.

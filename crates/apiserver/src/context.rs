@@ -12,7 +12,8 @@ use crate::callout::{Asked, Callout};
 use crate::machine::TunnelSpec;
 use crate::request::ResourcePath;
 use crate::request::negotiate::Encoding;
-use crate::strategy::{Strategy, StrategyContext};
+use crate::rules::Rules;
+use crate::strategy::StrategyContext;
 use crate::watcher::Watcher;
 use crate::{Heartbeats, ServerOptions};
 
@@ -40,7 +41,7 @@ pub(crate) struct Context<'a> {
     /// The resource.
     pub(crate) resource: &'a Resource,
     /// What its kind adds.
-    pub(crate) strategy: &'static dyn Strategy,
+    pub(crate) strategy: &'static Rules,
     /// The parts of the path.
     pub(crate) path: &'a ResourcePath,
     /// How the answer is written.

@@ -53,7 +53,7 @@ pub(crate) fn of_kind(
 pub(crate) fn type_of(registry: &Registry, gvk: &Gvk) -> Result<TypeId, Status> {
     let GroupVersion { group, version } = &gvk.group_version;
     let package = internal_package(group);
-    let name = format!("io.k8s.api.{package}.{version}.{}", gvk.kind);
+    let name = coracle_api::schema::full_name(&format!("{package}.{version}.{}", gvk.kind));
     registry.schema().find(&name).ok_or_else(|| Status::internal(format!("type {name} is not known")))
 }
 

@@ -30,6 +30,7 @@ mod pod_security;
 mod request;
 mod review;
 mod route;
+pub mod rules;
 pub mod service_account;
 pub mod strategy;
 mod subresource;

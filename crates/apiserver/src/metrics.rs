@@ -18,7 +18,7 @@ use crate::context::{Context, Step};
 use crate::request::Verb;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 use crate::verb::list::matches;
 
 /// The group of the metrics API.
@@ -65,7 +65,7 @@ pub struct NodeUsage {
 #[derive(Debug)]
 pub(crate) struct Question {
     resource: Resource,
-    strategy: &'static dyn Strategy,
+    strategy: &'static Rules,
     encoding: Encoding,
     namespace: String,
     /// Empty for a list.

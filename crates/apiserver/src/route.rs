@@ -10,7 +10,7 @@ use crate::context::{Context, Proposal, Step};
 use crate::request::negotiate::{Encoding, Shown, negotiate};
 use crate::request::path::{self, ResourcePath, Target};
 use crate::request::{Verb, method_word};
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 use crate::{
     Heartbeats, ServerOptions, discovery, health, kind_rules, kinds, metrics, openapi, openid, review, subresource,
     verb,
@@ -35,7 +35,7 @@ pub(crate) struct Run<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct Routed {
     registry: Registry,
-    pub(crate) strategy: &'static dyn Strategy,
+    pub(crate) strategy: &'static Rules,
     pub(crate) path: ResourcePath,
     pub(crate) encoding: Encoding,
 }
@@ -147,7 +147,7 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     };
     let encoding =
         if subresource::is_stream(&path.subresource) { Encoding::JSON } else { negotiate(run.request, shown)? };
-    let strategy = kinds::strategy_of(&resource.published());
+    let strategy: &Rules = kinds::rules_of(&resource.published());
     let routed = Routed { registry: run.registry.clone(), strategy, path, encoding };
     let mut context = routed.context(run);
     let step = if routed.path.subresource.is_empty() {

@@ -1,4 +1,6 @@
-//! What a kind adds to the machinery that is the same for all: defaults, validation, preparation, selectable fields, columns.
+//! The hooks for the parts of a kind that are code. Its data is in [`crate::rules::Rules`].
+//!
+//! The methods that only return data (`columns`, `name_rule` and the like) are on their way out: a new kind sets the fields of `Rules`.
 //!
 //! A strategy is pure: it looks at values and at a view, and changes the value it is given.
 
@@ -10,6 +12,8 @@ use coracle_store::{Settlement, View};
 use serde_json::Value;
 
 use crate::ServerOptions;
+use crate::kinds::table;
+pub use crate::rules::{Column, Row};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::NameRule;
 
@@ -30,30 +34,6 @@ pub struct StrategyContext<'a> {
     pub subresource: &'a str,
     /// Texts for `Warning` headers are pushed here.
     pub warnings: &'a mut Vec<String>,
-}
-
-/// A column of a Table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Column {
-    /// The title.
-    pub name: &'static str,
-    /// `string`, `integer`, `boolean`, `date`.
-    pub kind: &'static str,
-    /// `name` for the first column, else empty.
-    pub format: &'static str,
-    /// What it shows.
-    pub description: &'static str,
-    /// 0 always, 1 with `-o wide`.
-    pub priority: i32,
-}
-
-/// A row of a Table.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Row {
-    /// One cell a column.
-    pub cells: Vec<Value>,
-    /// The row's conditions (pods that have completed).
-    pub conditions: Vec<Value>,
 }
 
 /// What a kind adds. Values are whole objects with `kind` and `apiVersion`, in the storage version.
@@ -143,13 +123,19 @@ pub trait Strategy: fmt::Debug + Send + Sync {
     }
 
     /// The columns of its Table.
-    fn columns(&self) -> &'static [Column];
+    fn columns(&self) -> &'static [Column] {
+        const COLUMNS: &[Column] = &[table::NAME, table::CREATED_AT];
+        COLUMNS
+    }
 
     /// What [`Self::row`] looks at: a Table of many objects reads no more.
     fn row_fields(&self) -> Fields {
         Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))])
     }
 
-    /// Its row.
-    fn row(&self, object: &Value, now: Now) -> Row;
+    /// The whole row, for a kind whose cells depend on each other. A row without cells leaves them to the columns.
+    fn row(&self, object: &Value, now: Now) -> Row {
+        let _ = (object, now);
+        Row::default()
+    }
 }

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::error;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 use crate::verb::list;
 
 /// At most this many events in one poll: a slow client's backlog is told in slices, so that no poll takes long.
@@ -54,7 +54,7 @@ pub struct WatchPoll {
 #[derive(Debug)]
 pub struct Watcher {
     resource: Resource,
-    strategy: &'static dyn Strategy,
+    strategy: &'static Rules,
     encoding: Encoding,
     namespace: Option<String>,
     options: ListOptions,

@@ -100,7 +100,7 @@ fn add_subresource(
 fn subresource_type(registry: &Registry, subresource: &Subresource) -> Option<TypeId> {
     let GroupVersion { group, version } = &subresource.gvk.group_version;
     let package = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
-    registry.schema().find(&format!("io.k8s.api.{package}.{version}.{}", subresource.gvk.kind))
+    registry.schema().find(&crate::schema::full_name(&format!("{package}.{version}.{}", subresource.gvk.kind)))
 }
 
 fn collection_path(resource: &Resource, in_namespace: bool) -> String {

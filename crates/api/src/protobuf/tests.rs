@@ -38,6 +38,7 @@ fn write_object(schema: &Schema, id: TypeId, value: &Value) -> Vec<u8> {
         for (number, member) in schema.proto_members(id) {
             match member {
                 ProtoMember::Field(name) => write_field(schema, id, *number, name, value, w),
+                ProtoMember::Embedded(inner) => w.bytes(*number, &write_object(schema, *inner, value)),
                 ProtoMember::Nested(members) => {
                     let inner = message(|w| {
                         for (number, name) in members {

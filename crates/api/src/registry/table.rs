@@ -10,9 +10,24 @@ use super::{Resource, Subresource};
 use crate::schema::{Schema, TypeId};
 use crate::{GroupResource, GroupVersion, Gvk};
 
-/// Reads the table, which is part of the program: what does not read is a broken build, so it panics.
+/// Reads the rows that `served.txt` names. Both files are part of the program, so a malformed line panics.
 pub(super) fn parse(text: &'static str, schema: &Schema) -> Vec<Resource> {
-    text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).map(|line| row(line, schema)).collect()
+    let lines = |text: &'static str| text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
+    let served: Vec<Vec<&str>> = lines(include_str!("served.txt")).map(|line| line.split(' ').collect()).collect();
+    let mut resources = Vec::with_capacity(served.len());
+    for line in lines(text) {
+        let path: Vec<&str> = line.split('\t').take(3).collect();
+        let is_this = |words: &&Vec<&str>| {
+            words[1] == path[2] && words[0].split_once('/').unwrap_or(("", words[0])) == (path[0], path[1])
+        };
+        let Some(words) = served.iter().find(is_this) else { continue };
+        let mut resource = row(line, schema);
+        resource.subresources.retain(|subresource| words[2..].contains(&subresource.name.as_str()));
+        assert_eq!(resource.subresources.len(), words.len() - 2, "every subresource of {words:?} is published");
+        resources.push(resource);
+    }
+    assert_eq!(resources.len(), served.len(), "every line of served.txt names a published resource");
+    resources
 }
 
 fn row(line: &'static str, schema: &Schema) -> Resource {
@@ -58,6 +73,6 @@ fn subresource(entry: &str, parent: &GroupVersion) -> Subresource {
 /// The type of a built-in kind: `apps/v1` Deployment is `io.k8s.api.apps.v1.Deployment`.
 fn type_of(group: &str, version: &str, kind: &str, schema: &Schema) -> TypeId {
     let package = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
-    let name = format!("io.k8s.api.{package}.{version}.{kind}");
+    let name = crate::schema::full_name(&format!("{package}.{version}.{kind}"));
     schema.find(&name).unwrap_or_else(|| panic!("no type {name} in the schema"))
 }

@@ -3,7 +3,8 @@
 //! A line that starts at the margin is a type: its name (`core.v1.Pod`, without `io.k8s.api.`), and `a` in a second column where
 //! objects of it are one value under apply. The lines under it start with a tab and are its fields, one a line, in columns:
 //!
-//! 1. the JSON name, or `+` for a message that protobuf nests and JSON does not (then: its number, and `number=name,...`)
+//! 1. the JSON name, or `+` for a message that protobuf nests and JSON does not (then: its number, and `number=name,...`),
+//!    or `=` for such a message that nests another (then: its number, and its type)
 //! 2. the shape: `string`, `bytes`, `int32`, `int64`, `number`, `boolean`, `quantity`, `int-or-string`, `time`, `micro-time`,
 //!    `any`, the name of a type, `[shape]` a list, `{shape}` a map
 //! 3. letters: `r` required, `p` a pointer in Go, `o` omitempty, `z` omitzero, `a` one value under apply, `g` not so
@@ -16,7 +17,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Field, ListType, NestedMessage, PatchStrategy, Schema, Shape, Type, TypeId};
+use super::{Field, ListType, NestedMessage, PatchStrategy, ProtoMember, Schema, Shape, Type, TypeId};
 
 /// Reads the table, which is part of the program: what does not read is a broken build, so it panics.
 pub(super) fn parse(text: &str) -> Schema {
@@ -35,9 +36,12 @@ pub(super) fn parse(text: &str) -> Schema {
         let mut cells = row.split('\t');
         let mut cell = || cells.next().unwrap_or_default();
         match cell() {
-            "+" => {
+            mark @ ("+" | "=") => {
                 let parent = TypeId(types.len() as u32 - 1);
-                nested.push(NestedMessage { parent, number: number(cell()), members: members(cell()) });
+                let number = number(cell());
+                let member =
+                    if mark == "+" { ProtoMember::Nested(members(cell())) } else { ProtoMember::Embedded(ids[cell()]) };
+                nested.push(NestedMessage { parent, number, member });
             }
             name => fields
                 .push((name.to_owned(), field(name, [cell(), cell(), cell(), cell(), cell(), cell(), cell()], &ids))),
@@ -53,12 +57,15 @@ fn finish(types: &mut [Type], fields: &mut Vec<(String, Field)>) {
     }
 }
 
-fn full_name(short: &str) -> String {
-    if short.starts_with("meta.") {
-        format!("io.k8s.apimachinery.pkg.apis.{short}")
-    } else {
-        format!("io.k8s.api.{short}")
-    }
+/// The full name of a built-in type: `core.v1.Pod` is `io.k8s.api.core.v1.Pod`.
+pub fn full_name(short: &str) -> String {
+    let prefix = match short.split('.').next() {
+        Some("meta") => "io.k8s.apimachinery.pkg.apis.",
+        Some("apiextensions") => "io.k8s.apiextensions-apiserver.pkg.apis.",
+        Some("apiregistration") => "io.k8s.kube-aggregator.pkg.apis.",
+        _ => "io.k8s.api.",
+    };
+    [prefix, short].concat()
 }
 
 fn number(text: &str) -> u32 {

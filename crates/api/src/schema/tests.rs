@@ -52,6 +52,7 @@ fn every_member_that_protobuf_nests_is_a_field() {
             let names: Vec<&String> = match member {
                 ProtoMember::Field(name) => vec![name],
                 ProtoMember::Nested(members) => members.values().collect(),
+                ProtoMember::Embedded(inner) => schema.get(*inner).fields.keys().collect(),
             };
             for name in names {
                 assert!(t.fields.contains_key(name), "{} has no field {name}", t.name);

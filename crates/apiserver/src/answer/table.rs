@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{ListMeta, Presenter, write_partial};
 use crate::request::negotiate::IncludeObject;
-use crate::strategy::{Column, Row};
+use crate::rules::{Column, Row};
 
 impl Presenter<'_> {
     /// Appends a Table of one object.
@@ -20,7 +20,7 @@ impl Presenter<'_> {
         out.extend_from_slice(br#"{"kind":"Table","apiVersion":"meta.k8s.io/v1","metadata":"#);
         meta.write(out);
         out.extend_from_slice(br#","columnDefinitions":"#);
-        write_columns(self.strategy.columns(), out);
+        write_columns(&self.strategy.columns, out);
         out.extend_from_slice(br#","rows":["#);
     }
 
@@ -57,7 +57,7 @@ impl Presenter<'_> {
 
     /// Appends a row.
     pub(super) fn write_row(&self, object: &Object, out: &mut Vec<u8>) {
-        let value = object.fields(self.strategy.row_fields());
+        let value = object.fields(self.strategy.row_fields);
         let Row { cells, conditions } = self.strategy.row(&value, self.now);
         out.extend_from_slice(br#"{"cells":"#);
         write_values(&cells, out);

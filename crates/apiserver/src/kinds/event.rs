@@ -30,7 +30,7 @@ const COLUMNS: &[Column] = &[
     table::column("Message", "string", descriptions::EVENT_MESSAGE),
     table::wide("First Seen", descriptions::EVENT_FIRST),
     table::wide("Count", descriptions::EVENT_COUNT),
-    Column { priority: 1, ..table::NAME },
+    table::NAME.wide(),
 ];
 
 const SELECTABLE: &[&str] = &[

@@ -14,7 +14,7 @@ use crate::validation::field::{Causes, FieldPath};
 pub(crate) struct ScaleStrategy;
 
 const SCALE_COLUMNS: &[Column] = &[
-    Column { format: "", ..table::NAME },
+    table::column("Name", "string", super::descriptions::NAME),
     table::column("Desired", "integer", descriptions::SCALE_DESIRED),
     table::column("Available", "integer", descriptions::SCALE_AVAILABLE),
     table::AGE,

@@ -5,22 +5,36 @@ use serde_json::Value;
 
 use super::descriptions;
 use super::value::{entries, items, text};
-use crate::strategy::{Column, Row};
+use crate::rules::{Cell, Column, Row, Text};
 
 /// The first column of every kind but events.
 pub(crate) const NAME: Column =
-    Column { name: "Name", kind: "string", format: "name", description: descriptions::NAME, priority: 0 };
+    formatted("Name", "string", "name", descriptions::NAME).showing(Cell::Field("metadata.name"));
 /// The time since the object was created.
-pub(crate) const AGE: Column = column("Age", "string", descriptions::AGE);
+pub(crate) const AGE: Column = column("Age", "string", descriptions::AGE).showing(Cell::Computed(age));
+/// The time at which the object was created.
+pub(crate) const CREATED_AT: Column =
+    column("Created At", "date", descriptions::AGE).showing(Cell::Field("metadata.creationTimestamp"));
+
+const fn formatted(name: &'static str, kind: &'static str, format: &'static str, about: &'static str) -> Column {
+    Column {
+        name: Text::Borrowed(name),
+        kind: Text::Borrowed(kind),
+        format: Text::Borrowed(format),
+        description: Text::Borrowed(about),
+        priority: 0,
+        cell: Cell::Row,
+    }
+}
 
 /// A column that is always shown.
 pub(crate) const fn column(name: &'static str, kind: &'static str, description: &'static str) -> Column {
-    Column { name, kind, format: "", description, priority: 0 }
+    formatted(name, kind, "", description)
 }
 
 /// A column that `-o wide` shows.
 pub(crate) const fn wide(name: &'static str, description: &'static str) -> Column {
-    Column { name, kind: "string", format: "", description, priority: 1 }
+    column(name, "string", description).wide()
 }
 
 /// A row of cells.

@@ -4,7 +4,7 @@ use coracle_api::{Body, Cause, FieldSelector, LabelSelector, Request, Resource, 
 use serde_json::Value;
 
 use crate::error::{field_cause, forbidden_cause, not_supported_cause, required_cause};
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 
 /// The longest field manager, in characters.
 const FIELD_MANAGER_MAX: usize = 128;
@@ -48,12 +48,7 @@ pub(crate) struct ListOptions {
 
 impl ListOptions {
     /// Reads and checks the options of a LIST (or a deletecollection), or of a watch.
-    pub(crate) fn parse(
-        request: &Request,
-        resource: &Resource,
-        strategy: &dyn Strategy,
-        watch: bool,
-    ) -> Result<Self, Status> {
+    pub(crate) fn parse(request: &Request, resource: &Resource, strategy: &Rules, watch: bool) -> Result<Self, Status> {
         let mut options = Self::selectors(request, resource, strategy)?;
         options.limit = number(request, "limit")?.unwrap_or(0) as usize;
         options.timeout_seconds = number(request, "timeoutSeconds")?;
@@ -64,7 +59,7 @@ impl ListOptions {
         Ok(options)
     }
 
-    fn selectors(request: &Request, resource: &Resource, strategy: &dyn Strategy) -> Result<Self, Status> {
+    fn selectors(request: &Request, resource: &Resource, strategy: &Rules) -> Result<Self, Status> {
         let labels = LabelSelector::parse(request.param("labelSelector").unwrap_or_default())
             .map_err(|error| Status::bad_request(format!("unable to parse requirement: {error}")))?;
         let mut fields = FieldSelector::parse(request.param("fieldSelector").unwrap_or_default())
@@ -72,7 +67,7 @@ impl ListOptions {
         for requirement in &mut fields.requirements {
             if resource.is_view() {
                 requirement.field = stored_field(&requirement.field);
-            } else if requirement.field == "spec.host" && strategy.selectable_fields().contains(&"spec.nodeName") {
+            } else if requirement.field == "spec.host" && strategy.is_selectable("spec.nodeName") {
                 // The old name that the field of pods had.
                 requirement.field = "spec.nodeName".into();
             }
@@ -177,11 +172,11 @@ fn stored_field(field: &str) -> String {
     }
 }
 
-fn check_field(field: &str, strategy: &dyn Strategy) -> Result<(), Status> {
-    if matches!(field, "metadata.name" | "metadata.namespace") || strategy.selectable_fields().contains(&field) {
+fn check_field(field: &str, strategy: &Rules) -> Result<(), Status> {
+    if matches!(field, "metadata.name" | "metadata.namespace") || strategy.is_selectable(field) {
         return Ok(());
     }
-    Err(Status::bad_request(if strategy.selectable_fields().is_empty() {
+    Err(Status::bad_request(if strategy.selectable.is_empty() {
         format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
     } else {
         format!("field label not supported: {field}")

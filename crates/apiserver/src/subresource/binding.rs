@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::context::{Context, Finish, Proposal, Step};
 use crate::decode;
 use crate::kinds::pod::add_topology;
-use crate::kinds::strategy_of;
+use crate::kinds::rules_of;
 use crate::request::options::WriteOptions;
 use crate::validation::field::{Causes, FieldPath};
 use crate::verb::create::{check_namespace, put};
@@ -39,7 +39,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     }
     let key = old.key().clone();
     let preconditions = vec![Precondition::At(key.clone(), old.revision())];
-    let transaction = Transaction { preconditions, ..put(strategy_of(&PODS), &key, pod)? };
+    let transaction = Transaction { preconditions, ..put(rules_of(&PODS), &key, pod)? };
     let finish = Finish::Answer(answer);
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })))
 }

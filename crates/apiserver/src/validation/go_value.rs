@@ -38,10 +38,7 @@ pub(crate) fn shown(type_name: &str, value: &Value) -> Shown {
         return Shown::from(Value::Null);
     }
     let schema = Schema::builtin();
-    let full = match type_name.strip_prefix("meta.") {
-        Some(rest) => format!("io.k8s.apimachinery.pkg.apis.meta.{rest}"),
-        None => format!("io.k8s.api.{type_name}"),
-    };
+    let full = coracle_api::schema::full_name(type_name);
     let mut out = String::new();
     match schema.find(&full) {
         Some(id) => write_struct(&schema, id, value, &mut out),

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 use crate::validation::meta;
 use crate::{decode, error, external_ips, managed_fields, pod_security};
 
@@ -65,7 +65,7 @@ pub(crate) fn propose(
     let strategy = context.strategy;
     strategy.prepare_create(&mut context.for_strategy(), &mut value)?;
     let name = value["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let mut causes = meta::check_new(&value, scope(context), strategy.name_rule(), strategy.finalizers());
+    let mut causes = meta::check_new(&value, scope(context), strategy.name_rule, strategy.finalizers);
     causes.extend(strategy.validate(&value, None, ""));
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, &name, causes));
@@ -111,7 +111,7 @@ pub(crate) fn states_version(value: &Value) -> bool {
 /// # Errors
 ///
 /// 400 where the value nests deeper than readers can follow, 413 where its JSON is larger than a client could send back.
-pub(crate) fn put(strategy: &dyn Strategy, key: &ObjectKey, value: Value) -> Result<Transaction, Status> {
+pub(crate) fn put(strategy: &Rules, key: &ObjectKey, value: Value) -> Result<Transaction, Status> {
     check_storable(&value)?;
     let attributes = strategy.attributes(&value);
     let object = Object::new(key.clone(), Revision::default(), value, attributes);

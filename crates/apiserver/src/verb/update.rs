@@ -29,7 +29,7 @@ pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
         }
         return Err(Status::not_found(&context.resource.published(), &key.name));
     };
-    if !create::states_version(&value) && !context.strategy.allows_unconditional_update() {
+    if !create::states_version(&value) && !context.strategy.unconditional_update {
         let cause = invalid_cause("metadata.resourceVersion", &0.into(), "must be specified for an update");
         let resource = context.resource.published();
         return Err(Status::invalid(&resource.group, &resource.resource, &key.name, vec![cause]));
@@ -74,7 +74,7 @@ pub(crate) fn propose_from(
     managed_fields::track(context, &mut value, Some(&before), options, change);
     strategy.prepare_update(&mut context.for_strategy(), &mut value, &before)?;
     raise_generation(context, &mut value, &before);
-    let mut causes = meta::check_update(&value, &before, strategy.finalizers());
+    let mut causes = meta::check_update(&value, &before, strategy.finalizers);
     let subresource = &context.path.subresource;
     causes.extend(strategy.validate(&value, Some(&before), subresource));
     if !causes.is_empty() {
