@@ -1,5 +1,6 @@
 //! Requests and responses as plain values: what a driver reads off a socket, and what a controller returns.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -151,7 +152,7 @@ pub struct Response {
     /// The body in pieces, so that a list is not copied together.
     pub body: Vec<Bytes>,
     /// What the audit log says of the request beyond its answer, by name. Clients are not sent it.
-    pub annotations: Vec<(&'static str, String)>,
+    pub annotations: Vec<(Cow<'static, str>, String)>,
 }
 
 impl Response {

@@ -136,13 +136,16 @@ impl Record {
     }
 
     /// What admission says of the request beyond its answer.
-    pub fn annotate(&mut self, annotations: &[(&'static str, String)]) {
+    pub fn annotate(&mut self, annotations: &[(std::borrow::Cow<'static, str>, String)]) {
         if annotations.is_empty() {
             return;
         }
         let all = self.event.entry("annotations").or_insert_with(|| json!({}));
         for (name, text) in annotations {
-            all[*name] = json!(text);
+            // A patch shows parts of the object.
+            if self.recorded.level >= Level::Request || !name.starts_with(crate::admission::PATCH_ANNOTATION) {
+                all[&**name] = json!(text);
+            }
         }
     }
 

@@ -30,6 +30,8 @@ pub enum Callout {
     },
     /// Ask all nodes that can be reached what they use. The answer is a list of [`NodeUsage`](crate::NodeUsage).
     Usage,
+    /// Call these webhooks in parallel. The machine is resumed with [`Resume::Answered`](crate::Resume::Answered).
+    Webhooks(Vec<crate::WebhookCall>),
 }
 
 /// What a request waits for, and what it will answer.

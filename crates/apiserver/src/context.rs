@@ -15,7 +15,11 @@ use crate::request::negotiate::Encoding;
 use crate::rules::Rules;
 use crate::strategy::StrategyContext;
 use crate::watcher::Watcher;
+use crate::webhook::Calls;
 use crate::{Heartbeats, ServerOptions};
+
+/// The audit annotations of a request, by key.
+pub(crate) type Annotations = Vec<(std::borrow::Cow<'static, str>, String)>;
 
 /// A request on a resource, authorized, with everything that its verb may look at.
 #[derive(Debug)]
@@ -37,7 +41,9 @@ pub(crate) struct Context<'a> {
     /// Texts for `Warning` headers.
     pub(crate) warnings: &'a mut Vec<String>,
     /// What the audit log is told beyond the answer, by name.
-    pub(crate) annotations: &'a mut Vec<(&'static str, String)>,
+    pub(crate) annotations: &'a mut Annotations,
+    /// The calls of webhooks.
+    pub(crate) calls: &'a mut Calls,
     /// The resource.
     pub(crate) resource: &'a Resource,
     /// What its kind adds.

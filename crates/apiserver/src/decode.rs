@@ -141,7 +141,8 @@ pub(crate) fn with_kind(resource: &Resource, mut value: Value) -> Value {
     value
 }
 
-fn set_kind(gvk: &Gvk, value: &mut Value) {
+/// Gives a value the `kind` and `apiVersion` of a kind.
+pub(crate) fn set_kind(gvk: &Gvk, value: &mut Value) {
     if let Some(map) = value.as_object_mut() {
         map.insert("kind".into(), gvk.kind.to_string().into());
         map.insert("apiVersion".into(), gvk.api_version().into());

@@ -7,6 +7,7 @@
 //! a proposed transaction is settled by the store, and the machine goes on from a view that has it. A [`Watcher`] is polled with
 //! the current view whenever [`coracle_store::View::last_change`] of its resource has moved, or the time it named has come.
 
+mod admission;
 mod answer;
 pub mod audit;
 mod authorize;
@@ -37,6 +38,7 @@ mod subresource;
 pub mod validation;
 mod verb;
 mod watcher;
+mod webhook;
 
 /// Kubernetes' roles: who decides by them, and what rules hold.
 pub mod rbac {
@@ -52,3 +54,4 @@ pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
 pub use options::ServerOptions;
 pub use watcher::{WatchPoll, Watcher};
+pub use webhook::{ClientConfig, Endpoint, WebhookCall, WebhookOutcome};

@@ -15,9 +15,10 @@ use self::collection::Collection;
 use crate::answer::{ListMeta, Listing};
 use crate::authorize::{Access, effective_user};
 use crate::callout::{Asked, Callout};
-use crate::context::{Finish, Proposal, Shape, Step};
+use crate::context::{Annotations, Finish, Proposal, Shape, Step};
 use crate::route::{self, Routed, Run};
 use crate::watcher::Watcher;
+use crate::webhook::{Calls, WebhookOutcome};
 use crate::{Heartbeats, ServerOptions, answer, error};
 
 /// How often a request is run again after a conflict.
@@ -42,6 +43,8 @@ pub enum Resume {
     NotReached,
     /// What came of a callout.
     Called(Result<serde_json::Value, Status>),
+    /// What came of each call of [`Callout::Webhooks`], in their order.
+    Answered(Vec<WebhookOutcome>),
 }
 
 /// What became of one of several transactions.
@@ -178,7 +181,8 @@ pub struct RequestMachine {
     warnings: Vec<String>,
     /// A warning that the answer gets whatever comes of the request.
     notice: Option<String>,
-    annotations: Vec<(&'static str, String)>,
+    annotations: Annotations,
+    calls: Calls,
 }
 
 #[derive(Debug)]
@@ -191,10 +195,22 @@ enum Stage {
     Proposed(Box<Pending>),
     /// A callout is under way.
     Asked(Box<Asked>),
+    /// Webhooks are being called.
+    Calling(Box<Replay>),
     /// A round of a collection's deletions is under way.
     Deleting(Box<Collection>),
     /// It has answered.
     Over,
+}
+
+/// What a verb ran with when it called a webhook. It runs with the same again once the answer is there.
+#[derive(Debug)]
+struct Replay {
+    view: View,
+    now: Now,
+    waited: bool,
+    /// The collection whose next object is being admitted.
+    collection: Option<Box<Collection>>,
 }
 
 /// What is needed when a transaction is settled.
@@ -216,6 +232,7 @@ impl RequestMachine {
             registry,
             request,
             heartbeats,
+            calls: Calls::new(rng.clone().fork()),
             rng,
             stage: Stage::Idle,
             retries: 0,
@@ -258,6 +275,13 @@ impl RequestMachine {
             (Stage::Proposed(pending), Resume::Settled(Err(refused))) => self.refused(view, now, *pending, refused),
             (Stage::Proposed(_), Resume::Unsettled(status)) => self.respond(Response::from(status)),
             (Stage::Asked(asked), Resume::Called(outcome)) => self.respond(asked.answer(outcome, view, now)),
+            (Stage::Calling(replay), Resume::Answered(outcomes)) => {
+                self.calls.answered(outcomes);
+                match replay.collection {
+                    Some(collection) => self.delete(&replay.view, replay.now, collection),
+                    None => self.run(&replay.view, replay.now, replay.waited),
+                }
+            }
             (Stage::Deleting(mut collection), Resume::SettledAll(outcomes)) => match collection.settled(outcomes) {
                 Ok(()) => self.delete(view, now, collection),
                 Err(status) => self.respond(Response::from(status)),
@@ -281,6 +305,7 @@ impl RequestMachine {
     fn run(&mut self, view: &View, now: Now, waited: bool) -> Next {
         self.warnings.clear();
         self.annotations.clear();
+        let rng = self.rng.clone();
         let mut run = Run {
             options: &self.options,
             registry: &self.registry,
@@ -291,12 +316,24 @@ impl RequestMachine {
             rng: &mut self.rng,
             warnings: &mut self.warnings,
             annotations: &mut self.annotations,
+            calls: &mut self.calls,
             waited,
         };
-        match route::run(&mut run) {
+        let outcome = route::run(&mut run);
+        if self.calls.is_waiting() {
+            self.rng = rng;
+            return self.call(Replay { view: view.clone(), now, waited, collection: None });
+        }
+        self.calls.forget();
+        match outcome {
             Ok((step, routed)) => self.take(view, now, step, routed),
             Err(status) => self.respond(Response::from(status)),
         }
+    }
+
+    fn call(&mut self, replay: Replay) -> Next {
+        self.stage = Stage::Calling(Box::new(replay));
+        Next::Call(Callout::Webhooks(self.calls.wanted()))
     }
 
     fn take(&mut self, view: &View, now: Now, step: Step, routed: Option<Routed>) -> Next {
@@ -388,9 +425,13 @@ impl RequestMachine {
             rng: &mut self.rng,
             warnings: &mut self.warnings,
             annotations: &mut self.annotations,
+            calls: &mut self.calls,
             waited: false,
         };
         match collection.next(&mut run) {
+            Err(_) if self.calls.is_waiting() => {
+                self.call(Replay { view: view.clone(), now, waited: false, collection: Some(collection) })
+            }
             Ok(transactions) if transactions.is_empty() => self.respond(collection.into_response()),
             Ok(transactions) => {
                 self.stage = Stage::Deleting(collection);

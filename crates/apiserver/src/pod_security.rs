@@ -51,7 +51,7 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     let (policy, wrong) = Policy::of(|label| namespace.metadata().labels.get(label).map(String::as_str));
     if wrong.is_empty() && policy.asks_nothing(is_pod) {
         if is_pod {
-            context.annotations.push((ENFORCED, NOTHING_ENFORCED.to_owned()));
+            context.annotations.push((ENFORCED.into(), NOTHING_ENFORCED.to_owned()));
         }
         return Ok(());
     }
@@ -59,16 +59,16 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
         return Ok(());
     }
     if !wrong.is_empty() {
-        context.annotations.push((ERROR, format!("Failed to parse policy: {}", Cause::join(&wrong))));
+        context.annotations.push((ERROR.into(), format!("Failed to parse policy: {}", Cause::join(&wrong))));
     }
     let pod = Pod::of(template);
     if is_pod {
-        context.annotations.push((ENFORCED, policy.enforce.to_string()));
+        context.annotations.push((ENFORCED.into(), policy.enforce.to_string()));
     }
     let audited = checks::violations(policy.audit, &pod);
     if !audited.is_empty() {
         let text = format!("would violate PodSecurity \"{}\": {}", policy.audit, checks::details(&audited));
-        context.annotations.push((VIOLATIONS, text));
+        context.annotations.push((VIOLATIONS.into(), text));
     }
     if is_pod {
         let found = checks::violations(policy.enforce, &pod);

@@ -6,11 +6,12 @@ use coracle_store::View;
 
 use crate::answer::Presenter;
 use crate::authorize::{Access, Attributes, ResourceAttributes, effective_user};
-use crate::context::{Context, Proposal, Step};
+use crate::context::{Annotations, Context, Proposal, Step};
 use crate::request::negotiate::{Encoding, Shown, negotiate};
 use crate::request::path::{self, ResourcePath, Target};
 use crate::request::{Verb, method_word};
 use crate::rules::Rules;
+use crate::webhook::Calls;
 use crate::{
     Heartbeats, ServerOptions, discovery, health, kind_rules, kinds, metrics, openapi, openid, review, subresource,
     verb,
@@ -27,7 +28,8 @@ pub(crate) struct Run<'a> {
     pub(crate) now: Now,
     pub(crate) rng: &'a mut Rng,
     pub(crate) warnings: &'a mut Vec<String>,
-    pub(crate) annotations: &'a mut Vec<(&'static str, String)>,
+    pub(crate) annotations: &'a mut Annotations,
+    pub(crate) calls: &'a mut Calls,
     pub(crate) waited: bool,
 }
 
@@ -63,6 +65,7 @@ impl Routed {
             rng: run.rng,
             warnings: run.warnings,
             annotations: run.annotations,
+            calls: run.calls,
             resource: self.resource(),
             strategy: self.strategy,
             path: &self.path,

@@ -8,6 +8,7 @@ pub mod label;
 pub mod meta;
 pub mod name;
 
+pub(crate) mod admission;
 pub(crate) mod claim;
 pub(crate) mod container;
 pub(crate) mod go_value;

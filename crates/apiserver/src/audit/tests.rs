@@ -130,7 +130,7 @@ fn what_admission_says_stands_beside_what_authorization_says() {
     let request = Request::new(Method::Post, "/api/v1/namespaces/default/pods", UserInfo::admin("admin"));
     let mut record = Record::begin(&Policy::metadata(), &request, &arrival()).unwrap();
     record.arrived(&ServerOptions::default(), &Store::new(StoreOptions::default()).view(), &request);
-    record.annotate(&[("pod-security.kubernetes.io/enforce-policy", "baseline:latest".into())]);
+    record.annotate(&[("pod-security.kubernetes.io/enforce-policy".into(), "baseline:latest".into())]);
     let line = record.line(Stage::ResponseComplete, Some(Answered::Code(201, None)), Timestamp::from_secs(2)).unwrap();
     let event: Value = serde_json::from_str(&line).unwrap();
     assert_eq!(event["annotations"]["pod-security.kubernetes.io/enforce-policy"], "baseline:latest");

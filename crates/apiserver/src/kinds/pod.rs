@@ -12,7 +12,7 @@ use coracle_api::{Attributes, Cause, Fields, Status};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
-pub(crate) use admission::add_topology;
+pub(crate) use admission::{add_topology, admit};
 #[cfg(test)]
 pub(crate) use defaults::default_spec;
 pub(crate) use defaults::{default_template, round_list};

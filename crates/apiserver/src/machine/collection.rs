@@ -44,7 +44,14 @@ impl Collection {
         while transactions.len() < ROUND_MAX
             && let Some(doomed) = self.left.pop_front()
         {
-            match route::delete_one(run, &self.routed, &doomed.key) {
+            let outcome = route::delete_one(run, &self.routed, &doomed.key);
+            if run.calls.is_waiting() && transactions.is_empty() {
+                // The same object comes first when the webhooks have answered.
+                self.left.push_front(doomed);
+                return outcome.map(|_| transactions);
+            }
+            run.calls.forget();
+            match outcome {
                 Ok(Some(proposal)) => {
                     transactions.push(proposal.transaction);
                     self.proposed.push(doomed);

@@ -8,12 +8,12 @@ use coracle_store::{Precondition, Transaction};
 use serde_json::{Value, json};
 
 use crate::context::{Context, Finish, Proposal, Step};
-use crate::decode;
 use crate::kinds::pod::add_topology;
 use crate::kinds::rules_of;
 use crate::request::options::WriteOptions;
 use crate::validation::field::{Causes, FieldPath};
 use crate::verb::create::{check_namespace, put};
+use crate::{admission, decode};
 
 /// How conflicts of a binding name it.
 const BINDINGS: GroupResource = GroupResource::builtin("", "pods/binding");
@@ -23,7 +23,9 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "CreateOptions", false)?;
     let mut binding = decode::of_kind(context, "", "v1", "Binding", options.validation)?;
     check_namespace(context, &binding)?;
+    admission::mutate(context, &mut binding, None)?;
     let name = check(context, &binding)?;
+    admission::validate(context, &binding, None)?;
     let pod_key = ObjectKey::new(PODS, &context.path.namespace, &name);
     let old = context.view.object(&pod_key).ok_or_else(|| Status::not_found(&PODS, &name))?;
     check_pod(old, &binding)?;

@@ -5,16 +5,17 @@ use serde_json::Value;
 
 use super::binding::success;
 use crate::context::{Context, Finish, Step};
-use crate::decode;
 use crate::error::invalid_cause;
 use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::verb::delete::{self, Plan};
 use crate::verb::get::existing;
+use crate::{admission, decode};
 
 /// Deletes the pod that the path names, with the options that the body gives.
 pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     let write = WriteOptions::parse(context.request, "CreateOptions", false)?;
-    let eviction = decode::of_kind(context, "policy", "v1", "Eviction", write.validation)?;
+    let mut eviction = decode::of_kind(context, "policy", "v1", "Eviction", write.validation)?;
+    admission::mutate(context, &mut eviction, None)?;
     let stated = eviction["metadata"]["name"].as_str().unwrap_or_default();
     if !stated.is_empty() && stated != context.path.name {
         let cause =
@@ -23,6 +24,7 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     }
     let mut options = DeleteOptions::from_value(context.request, &eviction["deleteOptions"])?;
     options.dry_run |= write.dry_run;
+    admission::validate(context, &eviction, None)?;
     let pod = existing(context)?;
     Ok(match delete::plan(context, pod, &options)? {
         Plan::Answer(_) => Step::Respond(success()),

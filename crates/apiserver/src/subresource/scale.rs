@@ -11,7 +11,7 @@ use crate::request::options::WriteOptions;
 use crate::verb::create::{metadata_of, value_of};
 use crate::verb::get::existing;
 use crate::verb::{patch, update as whole};
-use crate::{decode, managed_fields};
+use crate::{admission, decode, managed_fields};
 
 /// The Scale of an object.
 pub(crate) fn scale_of(object: &Value) -> Value {
@@ -51,7 +51,7 @@ pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "UpdateOptions", false)?;
     let old = existing(context)?;
     let scale = decode::of_kind(context, "autoscaling", "v1", "Scale", options.validation)?;
-    store(context, old, &scale, &options)
+    store(context, old, scale, &options)
 }
 
 /// PATCH.
@@ -63,16 +63,24 @@ pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let scale_type = decode::type_of(context.registry, &Gvk::builtin("autoscaling", "v1", "Scale"))?;
     let patched = patch::patched(context, kind, &before, scale_type)?;
     let scale = patch::decoded(context, kind, &patched, scale_type, options.validation)?;
-    store(context, old, &scale, &options)
+    store(context, old, scale, &options)
 }
 
-fn store(context: &mut Context<'_>, old: &Arc<Object>, scale: &Value, options: &WriteOptions) -> Result<Step, Status> {
+fn store(
+    context: &mut Context<'_>,
+    old: &Arc<Object>,
+    mut scale: Value,
+    options: &WriteOptions,
+) -> Result<Step, Status> {
     let name = context.path.name.clone();
-    let causes = wrong(scale, &name);
+    let mut value = value_of(context, old);
+    let before = scale_of(&value);
+    admission::mutate(context, &mut scale, Some(&before))?;
+    let causes = wrong(&scale, &name);
     if !causes.is_empty() {
         return Err(Status::invalid("autoscaling", "Scale", &name, causes));
     }
-    let mut value = value_of(context, old);
+    admission::validate(context, &scale, Some(&before))?;
     value["spec"]["replicas"] = scale["spec"]["replicas"].as_i64().unwrap_or(0).into();
     let metadata = metadata_of(&mut value);
     for field in ["resourceVersion", "uid"] {

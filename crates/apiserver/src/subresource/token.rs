@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use crate::answer::value_response;
 use crate::callout::{Asked, Callout, Purpose};
 use crate::context::{Context, Step};
-use crate::decode;
 use crate::error::invalid_cause;
 use crate::request::options::WriteOptions;
 use crate::service_account::{self, Bound, ISSUER};
 use crate::verb::create::metadata_of;
 use crate::verb::get::existing;
+use crate::{admission, decode};
 
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";
@@ -35,7 +35,9 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let mut request = decode::of_kind(context, GROUP, "v1", KIND, options.validation)?;
     let account = existing(context)?;
     track(context, &options, &mut request)?;
+    admission::mutate(context, &mut request, None)?;
     complete(context, &mut request)?;
+    admission::validate(context, &request, None)?;
     let spec = &request["spec"];
     let seconds = spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT);
     let audiences: Vec<String> =

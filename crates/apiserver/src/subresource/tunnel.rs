@@ -3,25 +3,20 @@
 use coracle_api::{Status, Uid};
 
 use crate::context::{Context, Step};
-use crate::error;
+use crate::kinds::value::{items, text};
 use crate::machine::{SessionStreams, TunnelSpec};
-use crate::request::options::flag;
 use crate::verb::create::value_of;
 use crate::verb::get::existing;
+use crate::{admission, error};
 
 use super::log;
 
 /// `pods/portforward`.
 pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
+    let options = admission::connect(context)?;
     let pod = existing(context)?;
     let node = node_of(context)?;
-    let mut ports = Vec::new();
-    for (_, value) in context.request.query.iter().filter(|(key, _)| key == "ports") {
-        for text in value.split(',').filter(|text| !text.is_empty()) {
-            let port = text.parse::<u16>().ok().filter(|port| *port != 0);
-            ports.push(port.ok_or_else(|| Status::bad_request(format!("unable to parse {text:?} as a port")))?);
-        }
-    }
+    let ports = items(&options, "ports").iter().filter_map(|port| u16::try_from(port.as_u64()?).ok()).collect();
     let uid = pod.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
     let pod = (context.path.namespace.clone(), context.path.name.clone(), uid);
     Ok(Step::Tunnel(TunnelSpec::PortForward { node, pod, ports }))
@@ -32,6 +27,9 @@ pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
     let resource = context.resource.group_resource.resource.to_string();
     if !matches!(resource.as_str(), "pods" | "services") {
         return Err(error::not_here(&format!("the proxy subresource of {resource}")));
+    }
+    if text(&admission::connect(context)?, "path") != context.path.rest {
+        return Err(error::not_here("a mutation of the path of a proxied request"));
     }
     let given = context.path.name.clone();
     let (https, name, port) = split_name(&given)
@@ -72,12 +70,13 @@ fn split_name(given: &str) -> Option<(bool, &str, Option<&str>)> {
 
 /// `pods/exec` and `pods/attach`.
 pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
+    let options = admission::connect(context)?;
     let object = existing(context)?;
     let pod = value_of(context, object);
-    let container = log::container(&pod, context.request.param("container").unwrap_or_default())?;
+    let container = log::container(&pod, text(&options, "container"))?;
     let node = node_of(context)?;
-    let tty = flag(context.request, "tty");
-    let wants = |name: &str| flag(context.request, name);
+    let wants = |name: &str| options[name] == true;
+    let tty = wants("tty");
     // A terminal has one output.
     let streams =
         SessionStreams { stdin: wants("stdin"), stdout: wants("stdout"), stderr: wants("stderr") && !tty, tty };
@@ -85,7 +84,7 @@ pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
         return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
     let command: Vec<String> =
-        context.request.query.iter().filter(|(key, _)| key == "command").map(|(_, value)| value.clone()).collect();
+        items(&options, "command").iter().filter_map(|word| word.as_str().map(str::to_owned)).collect();
     let is_exec = context.path.subresource == "exec";
     if is_exec && command.is_empty() {
         return Err(Status::bad_request("you must specify at least one command for the container"));

@@ -10,7 +10,7 @@ use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
 use crate::rules::Rules;
 use crate::validation::meta;
-use crate::{decode, error, external_ips, managed_fields, pod_security};
+use crate::{admission, decode, error, external_ips, managed_fields, pod_security};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
@@ -59,9 +59,12 @@ pub(crate) fn propose(
 ) -> Result<Step, Status> {
     let namespace_key = check_namespace_is_there(context, &value)?;
     let stated_version = states_version(&value);
-    let generated_name = fill_metadata(context, &mut value);
+    let mut generated_name = fill_metadata(context, &mut value);
     context.strategy.default(&mut value);
     managed_fields::track(context, &mut value, None, options, change);
+    if admission::mutates(context) {
+        generated_name = mutate(context, &mut value, generated_name)?;
+    }
     let strategy = context.strategy;
     strategy.prepare_create(&mut context.for_strategy(), &mut value)?;
     let name = value["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -73,6 +76,7 @@ pub(crate) fn propose(
     context.warnings.extend(strategy.warnings(&value, None, ""));
     pod_security::admit(context, &value, None)?;
     external_ips::admit(context, &value, None)?;
+    admission::validate(context, &value, None)?;
     if stated_version {
         return Err(Status::failure(500, None, "resourceVersion should not be set on objects to be created"));
     }
@@ -91,6 +95,21 @@ pub(crate) fn propose(
     }
     let finish = Finish::Written { code: 201, write: 0, shape: Shape::Object };
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name })))
+}
+
+/// Runs mutating admission, which sees the object before the server names and stamps it. Returns whether the name is generated.
+fn mutate(context: &mut Context<'_>, value: &mut Value, generated_name: bool) -> Result<bool, Status> {
+    for field in ["uid", "creationTimestamp", "generation"].into_iter().chain(generated_name.then_some("name")) {
+        metadata_of(value).remove(field);
+    }
+    admission::mutate(context, value, None)?;
+    check_namespace(context, value)?;
+    if !context.path.name.is_empty() {
+        check_name(context, value)?;
+    }
+    let generated_name = fill_metadata(context, value);
+    context.strategy.default(value);
+    Ok(generated_name)
 }
 
 /// The object that a transaction would store: with the addresses and ports that it would be given.

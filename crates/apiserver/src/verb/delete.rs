@@ -16,7 +16,7 @@ use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::DeleteOptions;
 use crate::verb::create::{metadata_of, put, value_of};
 use crate::verb::get::existing;
-use crate::{decode, kind_rules};
+use crate::{admission, decode, kind_rules};
 
 /// Deletes the object that the path names.
 pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
@@ -44,6 +44,10 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     let before = value_of(context, object);
     let strategy = context.strategy;
     strategy.validate_delete(&mut context.for_strategy(), &before)?;
+    // An eviction was admitted as the creation of an Eviction.
+    if context.path.subresource.is_empty() {
+        admission::delete(context, &before, options)?;
+    }
     let mut value = before.clone();
     let grace = if context.is_core("namespaces") {
         grace::of_namespace(context.now, &mut value)

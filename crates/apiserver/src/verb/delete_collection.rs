@@ -3,10 +3,10 @@
 use coracle_api::{ObjectKey, Status};
 
 use crate::context::{Context, Step};
-use crate::decode;
 use crate::request::options::{DeleteOptions, ListOptions};
 use crate::verb::delete::{self, Plan};
 use crate::verb::list::{self, Unread};
+use crate::{admission, decode};
 
 /// Lists what is to be deleted; the answer is the list as it was before.
 pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Status> {
@@ -19,7 +19,7 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
         Err(Unread::Answer(response)) => return Ok(Step::Respond(*response)),
     };
     let answer = context.presenter().list(&page.meta, &page.objects);
-    if deletion.dry_run {
+    if deletion.dry_run && !admission::mutates(context) && !admission::validates(context) {
         return Ok(Step::Respond(answer));
     }
     let keys = page.objects.iter().map(|object| object.key().clone()).collect();

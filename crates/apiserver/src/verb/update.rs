@@ -11,7 +11,7 @@ use crate::error::{self, invalid_cause};
 use crate::request::options::WriteOptions;
 use crate::validation::meta;
 use crate::verb::create::{self, check_name, check_namespace, metadata_of, put, value_of};
-use crate::{decode, external_ips, managed_fields, pod_security};
+use crate::{admission, decode, external_ips, managed_fields, pod_security};
 
 /// What a client cannot change: it is taken over from the stored object.
 const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
@@ -72,6 +72,12 @@ pub(crate) fn propose_from(
     let strategy = context.strategy;
     strategy.default(&mut value);
     managed_fields::track(context, &mut value, Some(&before), options, change);
+    // A Scale was admitted as a Scale.
+    if shape == Shape::Object && admission::mutate(context, &mut value, Some(&before))? {
+        check_namespace(context, &value)?;
+        check_name(context, &value)?;
+        take_over(context, &mut value, &before, old)?;
+    }
     strategy.prepare_update(&mut context.for_strategy(), &mut value, &before)?;
     raise_generation(context, &mut value, &before);
     let mut causes = meta::check_update(&value, &before, strategy.finalizers);
@@ -88,6 +94,9 @@ pub(crate) fn propose_from(
     context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
     pod_security::admit(context, &value, Some(&before))?;
     external_ips::admit(context, &value, Some(&before))?;
+    if shape == Shape::Object {
+        admission::validate(context, &value, Some(&before))?;
+    }
     apply::keep_times_if_unchanged(&before, &mut value);
     let key = old.key().clone();
     if removes(&value) {

@@ -28,7 +28,7 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
 /// Admits a new pod, or says why not.
-pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
+pub(crate) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
     admit_service_account(context, pod)?;
     admit_priority(context, pod)?;

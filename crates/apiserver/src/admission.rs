@@ -1,0 +1,151 @@
+//! The admission that users configure: policies and webhooks, first the mutating ones, then the validating ones.
+//!
+//! A verb calls [`mutate`] after defaulting and [`validate`] after the kind's own validation. A cluster without such a
+//! configuration pays a few counts for a write and copies nothing. Reviews are not admitted: the server never stores them.
+
+pub(crate) mod attributes;
+mod connect;
+pub(crate) mod matching;
+mod reinvocation;
+
+use coracle_api::{GroupResource, Status};
+use serde_json::Value;
+
+pub(crate) use self::attributes::{Attributes, Operation};
+pub(crate) use self::connect::connect;
+pub(crate) use self::reinvocation::Reinvocation;
+use crate::context::Context;
+
+/// The group of the kinds that configure admission.
+const GROUP: &str = "admissionregistration.k8s.io";
+/// How the keys of the audit annotations with the patches of webhooks begin.
+pub(crate) const PATCH_ANNOTATION: &str = "patch.webhook.admission.k8s.io";
+
+/// A link of the mutating chain. It changes the object with [`Attributes::replace`].
+type Mutator = fn(&mut Context<'_>, &mut Attributes, &mut Reinvocation) -> Result<(), Status>;
+/// A link of the validating chain.
+type Validator = fn(&mut Context<'_>, &Attributes) -> Result<(), Status>;
+
+/// The mutating chain, policies before webhooks. A link runs only while its resource has objects.
+const MUTATORS: &[(GroupResource, Mutator)] = &[];
+
+/// The validating chain, policies before webhooks. A link runs only while its resource has objects.
+const VALIDATORS: &[(GroupResource, Validator)] = &[];
+
+fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
+    context.view.count(resource, None) > 0
+}
+
+/// Whether the request passes by all links. An administrator can always mend or delete a broken configuration.
+fn is_exempt(context: &Context<'_>) -> bool {
+    context.path.group == GROUP
+}
+
+/// Whether any link may change the objects of this request.
+pub(crate) fn mutates(context: &Context<'_>) -> bool {
+    MUTATORS.iter().any(|(resource, _)| is_configured(context, resource)) && !is_exempt(context)
+}
+
+/// Whether any link may refuse this request after validation.
+pub(crate) fn validates(context: &Context<'_>) -> bool {
+    VALIDATORS.iter().any(|(resource, _)| is_configured(context, resource)) && !is_exempt(context)
+}
+
+/// Runs the mutating chain over a new object, or over the update of `old`. Returns whether the object changed.
+///
+/// Both values are in the form that the verbs work with: the resource's own objects as stored, other bodies as sent.
+pub(crate) fn mutate(context: &mut Context<'_>, object: &mut Value, old: Option<&Value>) -> Result<bool, Status> {
+    if !mutates(context) {
+        return Ok(false);
+    }
+    let mut attributes = Attributes::of_write(context, object, old);
+    run_mutators(context, &mut attributes)?;
+    let mutated = attributes.into_object(context);
+    let changed = mutated != *object;
+    *object = mutated;
+    Ok(changed)
+}
+
+/// Runs the validating chain over a new object, or over the update of `old`.
+pub(crate) fn validate(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+    if !validates(context) {
+        return Ok(());
+    }
+    let attributes = Attributes::of_write(context, object, old);
+    run_validators(context, &attributes)
+}
+
+/// Runs both chains over the deletion of an object.
+pub(crate) fn delete(
+    context: &mut Context<'_>,
+    old: &Value,
+    options: &crate::request::options::DeleteOptions,
+) -> Result<(), Status> {
+    if !mutates(context) && !validates(context) {
+        return Ok(());
+    }
+    let mut attributes = Attributes::of_deletion(context, old, options);
+    run_mutators(context, &mut attributes)?;
+    run_validators(context, &attributes)
+}
+
+/// Runs every link, and once more if one of them changed the object.
+fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Result<(), Status> {
+    let mut reinvocation = Reinvocation::default();
+    loop {
+        // Kubernetes' own plugins come first: injectors look for the volume of the ServiceAccount token.
+        if context.is_core("pods") && attributes.operation == Operation::Create && context.path.subresource.is_empty() {
+            let before = attributes.object.clone();
+            crate::kinds::pod::admit(&mut context.for_strategy(), &mut attributes.object)?;
+            context.strategy.default(&mut attributes.object);
+            if reinvocation.round() > 0 && attributes.object != before {
+                reinvocation.changed();
+            }
+        }
+        for (resource, mutator) in MUTATORS {
+            if is_configured(context, resource) {
+                mutator(context, attributes, &mut reinvocation)?;
+            }
+        }
+        if !reinvocation.next_round() {
+            return Ok(());
+        }
+    }
+}
+
+fn run_validators(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
+    for (resource, validator) in VALIDATORS {
+        if is_configured(context, resource) {
+            validator(context, attributes)?;
+        }
+    }
+    Ok(())
+}
+
+/// How many bytes of warnings a response has before admission adds no more (Kubernetes' 4 Ki characters).
+const WARNINGS_BYTES_MAX: usize = 4096;
+/// How many warnings that may be. Each is a header, and some clients refuse a response with more than 100 headers.
+const WARNINGS_MAX: usize = 64;
+/// How many audit annotations a request has before admission adds no more.
+const ANNOTATIONS_MAX: usize = 256;
+/// How long the value of one is, in bytes.
+const ANNOTATION_BYTES_MAX: usize = 32 << 10;
+
+/// Adds a warning to the response, once, as far as there is room.
+pub(crate) fn warn(context: &mut Context<'_>, text: &str) {
+    let room = WARNINGS_BYTES_MAX.saturating_sub(context.warnings.iter().map(String::len).sum());
+    let is_new = !context.warnings.iter().any(|known| known == text);
+    let text = &text[..text.floor_char_boundary(room)];
+    if is_new && !text.is_empty() && context.warnings.len() < WARNINGS_MAX {
+        context.warnings.push(text.to_owned());
+    }
+}
+
+/// Adds an annotation to the audit event. The key must be a qualified name, and its first value stays.
+pub(crate) fn annotate(context: &mut Context<'_>, key: String, value: &str) {
+    let is_new =
+        context.annotations.len() < ANNOTATIONS_MAX && !context.annotations.iter().any(|(known, _)| *known == key);
+    if is_new && coracle_api::selector::check_label_key(&key).is_ok() {
+        context.annotations.push((key.into(), value[..value.floor_char_boundary(ANNOTATION_BYTES_MAX)].to_owned()));
+    }
+}

@@ -1,0 +1,229 @@
+//! What admission is asked about, and how a webhook or policy sees it in the version that its rule names.
+
+use std::borrow::Cow;
+
+use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::schema::TypeId;
+use coracle_api::{Gvk, Resource, Status};
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::decode;
+use crate::request::options::DeleteOptions;
+use crate::review::user_info;
+
+/// What a request does. A patch is an update, or a creation where it makes the object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Create,
+    Update,
+    Delete,
+    Connect,
+}
+
+impl Operation {
+    /// The word of rules and reviews.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
+}
+
+/// One operation on one object. The resource, the subresource and the user are those of the [`Context`].
+#[derive(Debug)]
+pub(crate) struct Attributes {
+    pub(crate) operation: Operation,
+    /// The object's name; empty while the server has yet to generate it.
+    pub(crate) name: String,
+    /// The namespace; empty at the cluster scope. A Namespace counts as inside itself.
+    pub(crate) namespace: String,
+    /// The new object in the version of the request; null for a deletion.
+    pub(crate) object: Value,
+    /// The stored object in the version of the request; null for a creation or a connection.
+    pub(crate) old_object: Value,
+    pub(crate) dry_run: bool,
+    /// `CreateOptions`, `UpdateOptions` or `DeleteOptions`; null for a connection.
+    options: Value,
+    /// The kind of the objects where it is not the resource's own: Scale, Eviction, PodExecOptions.
+    other_kind: Option<Gvk>,
+}
+
+/// An operation in the version that a rule matched: the variables of CEL, and the parts of an AdmissionReview.
+#[derive(Debug)]
+pub(crate) struct Versioned<'a> {
+    pub(crate) object: Cow<'a, Value>,
+    pub(crate) old_object: Cow<'a, Value>,
+    /// The AdmissionRequest without `uid`, `object` and `oldObject`.
+    pub(crate) request: Value,
+}
+
+impl Attributes {
+    pub(super) fn new(context: &Context<'_>, operation: Operation, mut object: Value, mut old_object: Value) -> Self {
+        let subresource = context.resource.subresource(&context.path.subresource);
+        let other_kind = subresource.map(|found| &found.gvk).filter(|gvk| **gvk != context.resource.gvk).cloned();
+        if other_kind.is_none() {
+            for value in [&mut object, &mut old_object].into_iter().filter(|value| !value.is_null()) {
+                context.resource.from_stored(value);
+            }
+        }
+        let name = match context.path.name.as_str() {
+            "" => {
+                [&object, &old_object].iter().find_map(|value| value["metadata"]["name"].as_str()).unwrap_or_default()
+            }
+            name => name,
+        };
+        let name = name.to_owned();
+        let namespace = if context.is_core("namespaces") { name.clone() } else { context.path.namespace.clone() };
+        Self { operation, name, namespace, object, old_object, dry_run: false, options: Value::Null, other_kind }
+    }
+
+    pub(super) fn of_write(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Self {
+        let (operation, kind) =
+            if old.is_some() { (Operation::Update, "UpdateOptions") } else { (Operation::Create, "CreateOptions") };
+        let param = |name: &str| context.request.param(name).filter(|value| !value.is_empty());
+        let options = json!({"fieldManager": param("fieldManager"), "fieldValidation": param("fieldValidation")});
+        let dry_run = context.request.query.iter().any(|(name, value)| name == "dryRun" && !value.is_empty());
+        Self::new(context, operation, object.clone(), old.cloned().unwrap_or_default()).with(kind, options, dry_run)
+    }
+
+    pub(super) fn of_deletion(context: &Context<'_>, old: &Value, options: &DeleteOptions) -> Self {
+        let stated = options.uid.is_some() || options.resource_version.is_some();
+        let preconditions = without_nulls(json!({"uid": options.uid, "resourceVersion": options.resource_version}));
+        let shown = json!({
+            "gracePeriodSeconds": options.grace_period,
+            "propagationPolicy": options.propagation.map(|policy| format!("{policy:?}")),
+            "preconditions": stated.then_some(preconditions),
+        });
+        Self::new(context, Operation::Delete, Value::Null, old.clone()).with("DeleteOptions", shown, options.dry_run)
+    }
+
+    fn with(self, kind: &str, mut options: Value, dry_run: bool) -> Self {
+        options["kind"] = kind.into();
+        options["apiVersion"] = "meta.k8s.io/v1".into();
+        options["dryRun"] = json!(dry_run.then_some(["All"]));
+        Self { options: without_nulls(options), dry_run, ..self }
+    }
+
+    /// The new object in the form that the verbs work with.
+    pub(super) fn into_object(mut self, context: &Context<'_>) -> Value {
+        if self.other_kind.is_none() {
+            context.resource.to_stored(&mut self.object);
+        }
+        self.object
+    }
+
+    /// The kind of the objects in the version of `matched`.
+    pub(crate) fn kind<'a>(&'a self, matched: &'a Resource) -> &'a Gvk {
+        self.other_kind.as_ref().unwrap_or(&matched.gvk)
+    }
+
+    /// The type of the objects in the version of `matched`. The options of a connection have none.
+    pub(crate) fn type_id(&self, context: &Context<'_>, matched: &Resource) -> Result<TypeId, Status> {
+        self.other_kind.as_ref().map_or(Ok(matched.type_id), |kind| decode::type_of(context.registry, kind))
+    }
+
+    /// The operation in the version of `matched`, which [`super::matching::Matcher::matches`] gave.
+    pub(crate) fn versioned(&self, context: &mut Context<'_>, matched: &Resource) -> Result<Versioned<'_>, Status> {
+        let asked = context.resource;
+        let kind = |resource: &Resource| {
+            let Gvk { group_version, kind } = self.kind(resource);
+            json!({"group": group_version.group, "version": group_version.version, "kind": kind})
+        };
+        let named = |resource: &Resource| {
+            let (of, plural) = (&resource.gvk.group_version, &resource.group_resource.resource);
+            json!({"group": of.group, "version": of.version, "resource": plural})
+        };
+        let stated = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
+        let mut request = without_nulls(json!({
+            "kind": kind(matched),
+            "resource": named(matched),
+            "subResource": stated(&context.path.subresource),
+            "requestKind": kind(asked),
+            "requestResource": named(asked),
+            "requestSubResource": stated(&context.path.subresource),
+            "name": stated(&self.name),
+            "namespace": stated(&self.namespace),
+            "operation": self.operation.as_str(),
+            "userInfo": user_info(&context.request.user),
+            "dryRun": self.dry_run,
+        }));
+        request["options"] = self.options.clone();
+        let object = self.convert(context, Cow::Borrowed(&self.object), asked, matched)?;
+        let old_object = self.convert(context, Cow::Borrowed(&self.old_object), asked, matched)?;
+        Ok(Versioned { object, old_object, request })
+    }
+
+    /// Takes a mutated object in the version of `matched`: drops unknown fields and applies defaults. Returns whether it differs.
+    ///
+    /// # Errors
+    ///
+    /// 500 where the value is not of the kind.
+    pub(crate) fn replace(
+        &mut self,
+        context: &mut Context<'_>,
+        matched: &Resource,
+        mutated: &Value,
+    ) -> Result<bool, Status> {
+        let kind = self.kind(matched);
+        if mutated["kind"] != *kind.kind || mutated["apiVersion"] != kind.api_version() {
+            return Err(Status::internal(format!(
+                "the mutated object is not a {} of {}",
+                kind.kind,
+                kind.api_version()
+            )));
+        }
+        let mut object = mutated.clone();
+        if self.operation != Operation::Connect {
+            let type_id = self.type_id(context, matched)?;
+            let decoded = decode_value(context.registry.schema(), type_id, mutated, Strictness::Ignore);
+            object = decoded.map_err(Status::internal)?.value;
+            decode::set_kind(kind, &mut object);
+        }
+        if self.other_kind.is_none() {
+            object = self.convert(context, Cow::Owned(object), matched, context.resource)?.into_owned();
+            context.resource.to_stored(&mut object);
+            context.strategy.default(&mut object);
+            context.resource.from_stored(&mut object);
+        }
+        let changed = object != self.object;
+        self.object = object;
+        Ok(changed)
+    }
+
+    /// An object in another version of its resource.
+    fn convert<'v>(
+        &self,
+        context: &mut Context<'_>,
+        value: Cow<'v, Value>,
+        from: &Resource,
+        to: &Resource,
+    ) -> Result<Cow<'v, Value>, Status> {
+        if self.other_kind.is_some() || value.is_null() || from.gvk == to.gvk {
+            return Ok(value);
+        }
+        let mut value = value.into_owned();
+        from.to_stored(&mut value);
+        to.from_stored(&mut value);
+        let decoded = decode_value(context.registry.schema(), to.type_id, &value, Strictness::Ignore);
+        Ok(Cow::Owned(decode::with_kind(to, decoded.map_err(Status::internal)?.value)))
+    }
+
+    /// 403 about this object, as Kubernetes' admission plugins word it.
+    pub(crate) fn forbidden(&self, context: &Context<'_>, why: impl std::fmt::Display) -> Status {
+        let names = [self.name.as_str(), self.object["metadata"]["generateName"].as_str().unwrap_or_default()];
+        let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown");
+        Status::forbidden(&context.resource.published(), name, why)
+    }
+}
+
+/// A map without its null entries, as Go leaves empty fields out.
+pub(super) fn without_nulls(mut map: Value) -> Value {
+    if let Some(map) = map.as_object_mut() {
+        map.retain(|_, value| !value.is_null());
+    }
+    map
+}
