@@ -54,4 +54,4 @@ pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
 pub use options::ServerOptions;
 pub use watcher::{WatchPoll, Watcher};
-pub use webhook::{ClientConfig, Endpoint, WebhookCall, WebhookOutcome};
+pub use webhook::{ClientConfig, Endpoint, WebhookCall, WebhookOutcome, WebhookScript};

@@ -5,6 +5,7 @@
 //! verb finds the answer. So a verb has no state between calls, and it must make the same calls in the same order each time.
 
 mod client;
+mod script;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use serde_json::Value;
 
 pub use self::client::{ClientConfig, Endpoint};
 pub(crate) use self::client::{check_client_config, default_client_config};
+pub use self::script::WebhookScript;
 
 /// How many bytes of answers one run of a request keeps.
 const ANSWERS_BYTES_MAX: usize = 128 << 20;

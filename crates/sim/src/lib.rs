@@ -24,6 +24,7 @@ mod world;
 
 pub use builder::Builder;
 pub use cluster::{Propagation, TestCluster};
+pub use coracle_apiserver::WebhookScript;
 pub use coracle_base::Rng;
 pub use coracle_engine::Wants;
 pub use coracle_node::fake::Script;

@@ -211,6 +211,8 @@ pub(crate) struct World {
     stepped: Option<usize>,
     pub(crate) seats: BTreeMap<String, Seat>,
     pub(crate) scripts: BTreeMap<String, Script>,
+    /// How webhooks answer, by name.
+    pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
     /// The modules that nodes run; `None`: their containers follow scripts.
     #[cfg(feature = "wasm")]
     pub(crate) images: Option<coracle_runtime_simulated::SimulatedImages>,
@@ -261,6 +263,7 @@ impl World {
             stepped: None,
             seats: BTreeMap::new(),
             scripts: BTreeMap::new(),
+            webhooks: BTreeMap::new(),
             #[cfg(feature = "wasm")]
             images: None,
             history: History::default(),

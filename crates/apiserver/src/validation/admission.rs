@@ -19,7 +19,7 @@ pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
             causes.required(&path, "");
         }
         if list.len() > 1 && list.iter().any(|item| item == "*") {
-            causes.invalid(&path, &rule[field], format!("if '*' is present, must not specify other {plural}"));
+            causes.invalid(&path, rule[field].clone(), format!("if '*' is present, must not specify other {plural}"));
         }
         for (index, item) in list.iter().filter_map(Value::as_str).enumerate() {
             match field {
@@ -55,12 +55,12 @@ fn check_resources(rule: &Value, path: &FieldPath, causes: &mut Causes) {
         before.insert((resource, subresource), entry);
     }
     if list.len() > 1 && list.contains(&"*/*") {
-        causes.invalid(path, &rule["resources"], "if '*/*' is present, must not specify other resources");
+        causes.invalid(path, rule["resources"].clone(), "if '*/*' is present, must not specify other resources");
     }
     // Kubernetes looks only at the last entry without a subresource.
     let last = list.iter().rfind(|entry| !entry.is_empty() && !entry.contains('/'));
     if list.contains(&"*") && last != Some(&"*") {
         let why = "if '*' is present, must not specify other resources without subresources";
-        causes.invalid(path, &rule["resources"], why);
+        causes.invalid(path, rule["resources"].clone(), why);
     }
 }

@@ -1,12 +1,13 @@
 //! A loop that owns a store, applies transactions at once and runs request machines to their end.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use coracle_api::{Body, Method, Request, Response, UserInfo};
 use coracle_apiserver::{
-    Callout, Heartbeats, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher,
+    Callout, Heartbeats, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher, WebhookScript,
 };
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View};
@@ -47,6 +48,10 @@ pub(crate) struct Server {
     pub(crate) now: Now,
     /// What nodes say of what they use.
     pub(crate) usage: Value,
+    /// How webhooks answer, by name; others cannot be reached.
+    pub(crate) webhooks: BTreeMap<String, WebhookScript>,
+    /// The name of each webhook that was called, with the review that it got.
+    pub(crate) reviews: Vec<(String, Value)>,
     /// Runs between a proposal and its application, once: what another client does in between.
     meanwhile: Option<Transaction>,
     /// How many transactions were applied.
@@ -64,6 +69,8 @@ impl Server {
             rng: Rng::seeded(7),
             now: Now { mono: Instant::from_nanos(1), wall },
             usage: json!([]),
+            webhooks: BTreeMap::new(),
+            reviews: Vec::new(),
             meanwhile: None,
             applied: 0,
         };
@@ -117,6 +124,15 @@ impl Server {
                 }
                 Next::WaitFor(_) => resume = Resume::NotReached,
                 Next::Call(Callout::Usage) => resume = Resume::Called(Ok(self.usage.clone())),
+                Next::Call(Callout::Webhooks(calls)) => {
+                    let played = calls.iter().map(|call| {
+                        self.reviews.push((call.name.clone(), serde_json::from_slice(&call.body).unwrap()));
+                        self.webhooks.get(&call.name).unwrap_or(&WebhookScript::unreachable()).play(call)
+                    });
+                    let (took, outcomes): (Vec<_>, _) = played.unzip();
+                    self.advance(took.into_iter().max().unwrap());
+                    resume = Resume::Answered(outcomes);
+                }
                 Next::Call(callout) => resume = Resume::Called(Ok(answer(callout))),
             }
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_api::{Method, Reason, Request, Response, Revision, Status, StatusDetails};
-use coracle_apiserver::{Next, Proposed, RequestMachine, Resume};
+use coracle_apiserver::{Callout, Next, Proposed, RequestMachine, Resume, WebhookScript};
 use coracle_engine::{ActionId, Input, may_prove_itself, needs_read};
 use coracle_node::RequestId;
 use coracle_store::Transaction;
@@ -148,6 +148,13 @@ impl World {
             }
             Next::Watch(_) | Next::Tunnel(_) => {
                 self.finish(id, Status::bad_request("streams are not served here").into());
+            }
+            Next::Call(Callout::Webhooks(calls)) => {
+                let absent = WebhookScript::unreachable();
+                let played = calls.iter().map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
+                let (took, outcomes): (Vec<_>, _) = played.unzip();
+                let resume = Resume::Answered(outcomes);
+                self.schedule(took.into_iter().max().unwrap_or_default(), Event::Resume { flow: id, resume });
             }
             Next::Call(_) => self.finish(id, Status::internal("no script answers this callout").into()),
         }

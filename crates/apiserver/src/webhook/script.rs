@@ -1,0 +1,81 @@
+//! Webhooks that a test writes as functions. They need no server, no certificate and no real time.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use coracle_api::Response;
+use serde_json::{Value, json};
+
+use super::{WebhookCall, WebhookOutcome};
+
+/// How a webhook answers in a test.
+#[derive(Clone)]
+pub struct WebhookScript {
+    answer: Arc<dyn Fn(&Value) -> WebhookOutcome + Send + Sync>,
+    delay: Duration,
+}
+
+impl fmt::Debug for WebhookScript {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WebhookScript").field("delay", &self.delay).finish_non_exhaustive()
+    }
+}
+
+impl WebhookScript {
+    /// Answers a whole AdmissionReview or ConversionReview with an HTTP response, or fails like a connection.
+    pub fn http(answer: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
+        Self { answer: Arc::new(answer), delay: Duration::ZERO }
+    }
+
+    /// Maps the `request` of a review to its `response`, such as `{"allowed": true}`. The script adds the uid and the envelope.
+    pub fn respond(answer: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
+        Self::http(move |review| {
+            let mut response = answer(&review["request"]);
+            crate::kinds::value::default(&mut response, "uid", review["request"]["uid"].clone());
+            let review = json!({"kind": review["kind"], "apiVersion": review["apiVersion"], "response": response});
+            Ok(Response::json(200, review.to_string()))
+        })
+    }
+
+    /// Allows every request.
+    pub fn allow() -> Self {
+        Self::respond(|_| json!({"allowed": true}))
+    }
+
+    /// Denies every request with 403 and this message.
+    pub fn deny(message: impl Into<String>) -> Self {
+        let status = json!({"code": 403, "reason": "Forbidden", "message": message.into()});
+        Self::respond(move |_| json!({"allowed": false, "status": status}))
+    }
+
+    /// Allows every request, with the JSON patch that the function makes of the AdmissionRequest.
+    pub fn patch(operations: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
+        Self::respond(
+            move |request| json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(operations(request).to_string())}),
+        )
+    }
+
+    /// Refuses every connection.
+    pub fn unreachable() -> Self {
+        Self::http(|_| Err("connect: connection refused".into()))
+    }
+
+    /// The answer takes this long on the cluster's clock. A call with a shorter timeout fails at its timeout.
+    #[must_use]
+    pub fn after(self, delay: Duration) -> Self {
+        Self { delay, ..self }
+    }
+
+    /// For drivers: how long the call takes, and its outcome.
+    pub fn play(&self, call: &WebhookCall) -> (Duration, WebhookOutcome) {
+        let outcome = (self.answer)(&serde_json::from_slice(&call.body).unwrap_or_default());
+        if self.delay < call.timeout {
+            (self.delay, outcome)
+        } else {
+            (call.timeout, Err(WebhookCall::TIMED_OUT.into()))
+        }
+    }
+}
