@@ -13,6 +13,7 @@ mod fields;
 mod go_json;
 mod key;
 mod metadata;
+pub mod name;
 mod object;
 pub mod openapi;
 pub mod patch;

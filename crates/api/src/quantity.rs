@@ -42,6 +42,11 @@ impl Quantity {
         clamp(div_ceil(self.nanos, NANO / 1000))
     }
 
+    /// Billionths, exactly.
+    pub const fn nanos(self) -> i128 {
+        self.nanos
+    }
+
     /// Whether it is below zero.
     pub const fn is_negative(self) -> bool {
         self.nanos < 0

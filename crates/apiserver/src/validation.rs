@@ -6,7 +6,7 @@
 pub mod field;
 pub mod label;
 pub mod meta;
-pub mod name;
+pub use coracle_api::name;
 
 pub(crate) mod admission;
 pub(crate) mod claim;

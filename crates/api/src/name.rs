@@ -173,7 +173,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     } else {
         wrong.extend(too_long(name, 63, "bytes").into_iter().map(|text| format!("name part {text}")));
     }
-    if !coracle_api::selector::is_label_text(name) {
+    if !crate::selector::is_label_text(name) {
         wrong.push(format!("name part {}", pattern(QUALIFIED, QUALIFIED_PATTERN, &examples)));
     }
     wrong
@@ -182,7 +182,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
 /// The value of a label.
 pub fn label_value(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 63, "bytes");
-    if !value.is_empty() && !coracle_api::selector::is_label_text(value) {
+    if !value.is_empty() && !crate::selector::is_label_text(value) {
         wrong.push(pattern(
             &format!("a valid label must be an empty string or consist of {}", &QUALIFIED["must consist of ".len()..]),
             &format!("({QUALIFIED_PATTERN})?"),
@@ -251,7 +251,7 @@ pub fn port_number(value: i64) -> Vec<String> {
 }
 
 fn is_label(text: &str) -> bool {
-    coracle_api::selector::is_dns_label(text)
+    crate::selector::is_dns_label(text)
 }
 
 /// DNS names, config keys and port names count "characters", labels "bytes"; both count bytes.

@@ -1,0 +1,87 @@
+//! The errors of compilation and evaluation, in the words of Kubernetes and cel-go.
+
+use std::fmt::{self, Write as _};
+
+/// A compilation reports at most this many issues, as cel-go does.
+pub(crate) const ISSUES_MAX: usize = 100;
+/// A report quotes no line with more bytes, because each issue repeats its line.
+const SNIPPET_MAX: usize = 1024;
+
+/// One mistake in an expression.
+#[derive(Debug)]
+pub(crate) struct Issue {
+    /// The offset in the source, in bytes; `None` for the expression as a whole.
+    pub(crate) at: Option<usize>,
+    pub(crate) message: String,
+}
+
+impl Issue {
+    pub(crate) fn new(at: usize, message: String) -> Self {
+        Self { at: Some(at), message }
+    }
+}
+
+/// The reason why an expression does not compile. `Display` gives the whole detail of Kubernetes' field error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CompileError {
+    /// Mistakes of syntax or types: `ERROR: <input>:1:5: undefined field 'x'`, each with its line of the source.
+    Issues(String),
+    /// A constant has no value, as in `int('x')`.
+    Instantiation(String),
+}
+
+impl CompileError {
+    pub(crate) fn of(source: &str, mut issues: Vec<Issue>) -> Self {
+        issues.sort_by_key(|issue| issue.at);
+        let report = |Issue { at, message }: &Issue| {
+            let Some(at) = *at else { return format!("ERROR: <input>:-1:0: {message}") };
+            let start = source[..at].rfind('\n').map_or(0, |newline| newline + 1);
+            let number = source[..start].matches('\n').count() + 1;
+            let column = source[start..at].chars().count() + usize::from(!source.is_empty());
+            let mut text = format!("ERROR: <input>:{number}:{column}: {message}");
+            let line = source[start..].split('\n').next().unwrap_or_default();
+            if !source.is_empty() && line.len() <= SNIPPET_MAX {
+                let dots: String = source[start..at].chars().map(|c| if c.is_ascii() { '.' } else { '．' }).collect();
+                let _ = write!(text, "\n | {}\n | {dots}^", line.replace('\t', " "));
+            }
+            text
+        };
+        Self::Issues(issues.iter().map(report).collect::<Vec<_>>().join("\n"))
+    }
+}
+
+impl fmt::Display for CompileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Issues(text) => write!(f, "compilation failed: {text}"),
+            Self::Instantiation(text) => write!(f, "program instantiation failed: {text}"),
+        }
+    }
+}
+
+impl std::error::Error for CompileError {}
+
+/// The reason why an evaluation has no result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// The expression failed: `no such key: x`, `no such overload`, `division by zero`.
+    Failed(String),
+    /// The evaluation exceeded [`CALL_COST_MAX`](crate::CALL_COST_MAX) or the limit on memory.
+    CostLimit,
+    /// The evaluation cost more than the rest of the caller's budget.
+    OutOfBudget,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Failed(text) => text,
+            Self::CostLimit => "operation cancelled: actual cost limit exceeded",
+            Self::OutOfBudget => {
+                "validation failed due to running out of cost budget, no further validation rules will be run"
+            }
+        })
+    }
+}
+
+impl std::error::Error for Error {}

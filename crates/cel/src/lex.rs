@@ -1,0 +1,135 @@
+//! Splits an expression into tokens and decodes its literals.
+//!
+//! Source of the rules: "Lexis" in CEL's language definition.
+
+use crate::error::Issue;
+
+/// The class of a token, with the decoded value of a quoted literal.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Class {
+    Identifier,
+    /// An operator, a bracket, or one of `in`, `true`, `false` and `null`.
+    Symbol,
+    Int,
+    Uint,
+    Double,
+    String(String),
+    Bytes(Vec<u8>),
+    End,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Token<'s> {
+    pub(crate) class: Class,
+    pub(crate) text: &'s str,
+    /// The offset in the source, in bytes.
+    pub(crate) at: usize,
+}
+
+/// All tokens. The last token is [`Class::End`].
+pub(crate) fn tokens(source: &str) -> Result<Vec<Token<'_>>, Issue> {
+    let mut tokens = Vec::new();
+    let mut rest = source;
+    loop {
+        rest = rest.trim_ascii_start();
+        let at = source.len() - rest.len();
+        if rest.is_empty() {
+            tokens.push(Token { class: Class::End, text: "<EOF>", at });
+            return Ok(tokens);
+        }
+        if rest.starts_with("//") {
+            rest = rest.split_once('\n').map_or("", |(_, after)| after);
+            continue;
+        }
+        let (class, length) = next(rest).map_err(|length| {
+            let text = rest[..rest.ceil_char_boundary(length)].replace('\n', "\\n");
+            Issue::new(at, format!("Syntax error: token recognition error at: '{text}'"))
+        })?;
+        tokens.push(Token { class, text: &rest[..length], at });
+        rest = &rest[length..];
+    }
+}
+
+/// The first token and its length, or the length of the text that is no token.
+fn next(text: &str) -> Result<(Class, usize), usize> {
+    match text.as_bytes() {
+        [b'\'' | b'"', ..] => quoted(text, 0),
+        [b'r' | b'R' | b'b' | b'B', b'\'' | b'"', ..] => quoted(text, 1),
+        [b'b' | b'B', b'r' | b'R', b'\'' | b'"', ..] => quoted(text, 2),
+        bytes @ ([b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..]) => Ok(number(bytes)),
+        [b'a'..=b'z' | b'A'..=b'Z' | b'_', ..] => {
+            let length = text.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
+            let is_keyword = matches!(&text[..length], "in" | "true" | "false" | "null");
+            Ok((if is_keyword { Class::Symbol } else { Class::Identifier }, length))
+        }
+        [b'=' | b'!' | b'<' | b'>', b'=', ..] | [b'&', b'&', ..] | [b'|', b'|', ..] => Ok((Class::Symbol, 2)),
+        [byte, ..] if b"<>[]{}().,-!?:+*/%".contains(byte) => Ok((Class::Symbol, 1)),
+        [b'=' | b'&' | b'|', ..] => Err(2),
+        _ => Err(1),
+    }
+}
+
+fn number(bytes: &[u8]) -> (Class, usize) {
+    let digits = |from: usize| from + bytes[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let whole = |end: usize| match bytes.get(end) {
+        Some(b'u' | b'U') => (Class::Uint, end + 1),
+        _ => (Class::Int, end),
+    };
+    if matches!(bytes, [b'0', b'x', digit, ..] if digit.is_ascii_hexdigit()) {
+        return whole(2 + bytes[2..].iter().take_while(|byte| byte.is_ascii_hexdigit()).count());
+    }
+    let whole_end = digits(0);
+    let end = if matches!(bytes[whole_end..], [b'.', b'0'..=b'9', ..]) { digits(whole_end + 1) } else { whole_end };
+    match bytes[end..] {
+        [b'e' | b'E', b'0'..=b'9', ..] | [b'e' | b'E', b'+' | b'-', b'0'..=b'9', ..] => {
+            (Class::Double, digits(end + 2))
+        }
+        _ if end > whole_end => (Class::Double, end),
+        _ => whole(end),
+    }
+}
+
+/// A string or bytes after `prefix` letters.
+fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
+    let (letters, rest) = text.split_at(prefix);
+    let (is_raw, is_bytes) = (letters.contains(['r', 'R']), letters.contains(['b', 'B']));
+    let quote = &rest.as_bytes()[..if rest.starts_with("'''") || rest.starts_with("\"\"\"") { 3 } else { 1 }];
+    let bytes = text.as_bytes();
+    let mut at = prefix + quote.len();
+    let mut value = Vec::new();
+    while !bytes[at..].starts_with(quote) {
+        match bytes[at..] {
+            [] => return Err(at),
+            [b'\n' | b'\r', ..] if quote.len() == 1 => return Err(at + 1),
+            [b'\r', b'\n', ..] => {}
+            [b'\r', ..] => value.push(b'\n'),
+            [b'\\', ..] if !is_raw => at += escape(&text[at + 1..], is_bytes, &mut value).ok_or(at + 2)?,
+            [byte, ..] => value.push(byte),
+        }
+        at += 1;
+    }
+    let class = if is_bytes { Class::Bytes(value) } else { Class::String(String::from_utf8(value).or(Err(at))?) };
+    Ok((class, at + quote.len()))
+}
+
+/// Decodes the text after a backslash into `value`, and returns the length of that text.
+fn escape(text: &str, is_bytes: bool, value: &mut Vec<u8>) -> Option<usize> {
+    let (start, end, radix) = match text.bytes().next()? {
+        b'x' | b'X' => (1, 3, 16),
+        b'u' if !is_bytes => (1, 5, 16),
+        b'U' if !is_bytes => (1, 9, 16),
+        b'0'..=b'3' => (0, 3, 8),
+        letter => {
+            let index = b"abfnrtv\\'\"`?".iter().position(|known| *known == letter)?;
+            value.push(b"\x07\x08\x0c\n\r\t\x0b\\'\"`?"[index]);
+            return Some(1);
+        }
+    };
+    let code = u32::from_str_radix(text.get(start..end).filter(|digits| !digits.starts_with('+'))?, radix).ok()?;
+    if is_bytes {
+        value.push(code as u8);
+    } else {
+        value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
+    }
+    Some(end)
+}

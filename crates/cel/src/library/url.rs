@@ -1,0 +1,130 @@
+//! URLs as Go's `net/url` reads them: an absolute URL or an absolute path.
+//!
+//! The `url` crate follows the browsers' standard. It drops default ports, rewrites hosts and paths, and refuses a bare path.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use crate::Type;
+use crate::meter::{Meter, Outcome, fault};
+use crate::value::Map;
+use crate::value::Val::{self, Bool, Str};
+
+/// The parts of a URL as they were written.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Url<'a> {
+    /// The bytes of the whole text.
+    pub(crate) length: usize,
+    scheme: &'a str,
+    after_scheme: &'a str,
+    /// With the port.
+    host: &'a str,
+    path: &'a str,
+    query: &'a str,
+}
+
+functions! { m;
+    "url", "(string) URL", Copy {
+        [Str(text)] => {
+            let url = parse(text).map_err(|error| fault!(m, "URL parse error during conversion from string: {error}"))?;
+            Val::Url(m.keep(Url { scheme: m.keep_str(&url.scheme.to_ascii_lowercase())?, ..url })?)
+        },
+    }
+    "isURL", "(string) bool", Unit { [Str(text)] => m.work(text.len() / 4).map(|()| Bool(parse(text).is_ok()))? }
+    "getScheme", "URL.() string", Unit { [Val::Url(url)] => Str(url.scheme) }
+    "getHost", "URL.() string", Unit { [Val::Url(url)] => Str(url.host) }
+    "getHostname", "URL.() string", Unit { [Val::Url(url)] => Str(split_port(url.host).0.trim_matches(['[', ']'])) }
+    "getPort", "URL.() string", Unit { [Val::Url(url)] => Str(split_port(url.host).1) }
+    "getEscapedPath", "URL.() string", Unit { [Val::Url(url)] => m.string(&escaped(url.path))? }
+    "getQuery", "URL.() map(string, list(string))", Unit { [Val::Url(url)] => query(m, url.query)? }
+}
+
+pub(super) fn parse(text: &str) -> Result<Url<'_>, String> {
+    parts(text).map_err(|reason| format!("parse {text:?}: {reason}"))
+}
+
+fn is_among(c: char, others: &str) -> bool {
+    c.is_ascii_alphanumeric() || others.contains(c)
+}
+
+fn parts(text: &str) -> Result<Url<'_>, String> {
+    if text.contains(|c: char| c.is_ascii_control()) {
+        return Err("net/url: invalid control character in URL".into());
+    }
+    let is_scheme = |word: &str| word.starts_with(char::is_alphabetic) && word.chars().all(|c| is_among(c, "+-."));
+    let (scheme, after_scheme) = match text.split_once(':') {
+        Some(("", _)) => return Err("missing protocol scheme".into()),
+        Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
+        _ if text.starts_with('/') || text == "*" => ("", text),
+        _ => return Err(if text.is_empty() { "empty url" } else { "invalid URI for request" }.into()),
+    };
+    let rest = after_scheme.split('#').next().unwrap_or_default();
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (authority, path) = match rest.strip_prefix("//") {
+        Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+        None => ("", if rest.starts_with('/') || scheme.is_empty() { rest } else { "" }),
+    };
+    let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let (name, port) = split_port(host);
+    if host.starts_with('[') && !name.ends_with(']') {
+        return Err("missing ']' in host".into());
+    }
+    if !port.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(format!("invalid port \":{port}\" after host"));
+    }
+    if let Some(c) = name.chars().find(|c| c.is_ascii() && !is_among(*c, "-_.~!$&'()*+,;=:[]<>\"%")) {
+        return Err(format!("invalid character {:?} in host name", c.to_string()));
+    }
+    if !user.chars().all(|c| is_among(c, "-._:~!$&'()*+,;=%@")) {
+        return Err("net/url: invalid userinfo".into());
+    }
+    decode(authority).and(decode(path))?;
+    Ok(Url { length: text.len(), scheme, after_scheme, host, path, query })
+}
+
+fn split_port(host: &str) -> (&str, &str) {
+    host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).unwrap_or((host, ""))
+}
+
+fn decode(text: &str) -> Result<Vec<u8>, String> {
+    let mut pieces = text.split('%');
+    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
+    for piece in pieces {
+        let (digits, rest) = piece.split_at(piece.ceil_char_boundary(2));
+        let byte = u8::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 2 && !digits.starts_with('+'));
+        bytes.push(byte.ok_or_else(|| format!("invalid URL escape \"%{digits}\""))?);
+        bytes.extend(rest.bytes());
+    }
+    Ok(bytes)
+}
+
+/// The path as it was written if that is a valid encoding, and otherwise encoded anew.
+fn escaped(path: &str) -> String {
+    if path.chars().all(|c| is_among(c, "-_.~$&+,/:;=@!'()*[]%")) {
+        return path.to_owned();
+    }
+    let mut out = String::new();
+    for byte in decode(path).unwrap_or_default() {
+        let _ = if is_among(byte.into(), "-_.~$&+,/:;=@") {
+            out.write_char(byte.into())
+        } else {
+            write!(out, "%{byte:02X}")
+        };
+    }
+    out
+}
+
+fn query<'a>(m: &Meter<'a>, query: &str) -> Outcome<'a> {
+    let mut by_key: BTreeMap<&str, Vec<Val<'a>>> = BTreeMap::new();
+    for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let (Ok(key), Ok(value)) = (decode(key), decode(value)) else { continue };
+        m.reserve(4 * size_of::<Val<'_>>())?;
+        by_key
+            .entry(m.keep_str(&String::from_utf8_lossy(&key))?)
+            .or_default()
+            .push(m.string(&String::from_utf8_lossy(&value))?);
+    }
+    let entries = by_key.into_iter().map(|(key, values)| Ok((Str(key), m.list(&values)?)));
+    Map::build(m, entries.collect::<Result<_, _>>()?, Type::UNTYPED).map(Val::Map)
+}

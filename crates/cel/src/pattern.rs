@@ -1,0 +1,210 @@
+//! Regular expressions in Go's syntax, on the `regex` crate.
+//!
+//! The two syntaxes differ in details that published schemas use. In Go, `\d`, `\w`, `\s` and `\b` are ASCII, a brace without a
+//! count is a literal, and a class knows neither nested classes nor set operations. This module rewrites those details.
+
+use std::fmt::Write as _;
+use std::sync::OnceLock;
+
+use regex::{Regex, RegexBuilder};
+use regex_syntax::hir::{Class, Hir, HirKind};
+
+/// The bytes of a pattern at most.
+const LENGTH_MAX: usize = 64 << 10;
+/// The Unicode classes of a pattern at most. The parser expands each into several kilobytes.
+const UNICODE_CLASSES_MAX: usize = 256;
+/// The ranges of characters in a pattern at most, with repetitions written out. `[\p{L}\p{N}]{1,256}` has about 200,000.
+const WEIGHT_MAX: usize = 500_000;
+/// The count of a repetition at most, as in Go.
+const COUNT_MAX: u32 = 1000;
+/// The depth of groups, repetitions and classes at most, because the compiler of `regex` is recursive.
+const DEPTH_MAX: u32 = 64;
+
+/// A valid regular expression. The first search compiles it, so an unused pattern takes only its text.
+#[derive(Debug)]
+pub struct Pattern {
+    source: Box<str>,
+    /// The ranges of characters, which the time to compile grows with.
+    pub(crate) weight: usize,
+    /// The positions, which the worst time for each byte of a search grows with.
+    pub(crate) positions: usize,
+    compiled: OnceLock<Option<Regex>>,
+}
+
+impl Pattern {
+    /// Checks a pattern. The error has the form ``error parsing regexp: missing closing ): `(a` ``.
+    pub fn new(source: &str) -> Result<Self, String> {
+        let error = |reason: &str| format!("error parsing regexp: {reason}: `{source}`");
+        if source.len() > LENGTH_MAX || source.matches("\\p").chain(source.matches("\\P")).count() > UNICODE_CLASSES_MAX
+        {
+            return Err(error("expression too large"));
+        }
+        let mut parser = regex_syntax::ParserBuilder::new().nest_limit(DEPTH_MAX).build();
+        let tree = parser.parse(&translate(source).map_err(error)?).map_err(|cause| error(reason(&cause)))?;
+        let (weight, positions) = (measure(&tree, true), measure(&tree, false));
+        if weight > WEIGHT_MAX {
+            return Err(error("expression too large"));
+        }
+        Ok(Self { source: source.into(), weight, positions, compiled: OnceLock::new() })
+    }
+
+    /// The text that [`Pattern::new`] got.
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// Whether the pattern matches a part of the text.
+    pub fn is_match(&self, text: &str) -> bool {
+        self.regex().is_some_and(|regex| regex.is_match(text))
+    }
+
+    /// Never `None` in practice: `new` has parsed the same text, and its weight replaces the library's limit on size.
+    pub(crate) fn regex(&self) -> Option<&Regex> {
+        let compile = || RegexBuilder::new(&translate(&self.source).ok()?).size_limit(usize::MAX).build().ok();
+        self.compiled.get_or_init(compile).as_ref()
+    }
+}
+
+fn reason(error: &regex_syntax::Error) -> &'static str {
+    use regex_syntax::ast::ErrorKind;
+    let regex_syntax::Error::Parse(error) = error else { return "invalid character class range" };
+    match error.kind() {
+        ErrorKind::GroupUnclosed => "missing closing )",
+        ErrorKind::GroupUnopened => "unexpected )",
+        ErrorKind::ClassRangeInvalid | ErrorKind::ClassRangeLiteral => "invalid character class range",
+        ErrorKind::RepetitionMissing => "missing argument to repetition operator",
+        ErrorKind::RepetitionCountInvalid => "invalid repeat count",
+        ErrorKind::NestLimitExceeded(_) => "expression nests too deeply",
+        _ => "invalid or unsupported Perl syntax",
+    }
+}
+
+fn measure(tree: &Hir, counts_ranges: bool) -> usize {
+    let parts = tree.kind().subs().iter().fold(0, |sum: usize, part| sum.saturating_add(measure(part, counts_ranges)));
+    match tree.kind() {
+        HirKind::Literal(literal) => literal.0.len(),
+        HirKind::Class(Class::Unicode(class)) if counts_ranges => class.ranges().len(),
+        HirKind::Repetition(repetition) => {
+            parts.saturating_mul(repetition.max.unwrap_or(repetition.min).max(1) as usize)
+        }
+        _ => parts.max(1),
+    }
+}
+
+fn literal(c: char, out: &mut String) {
+    if regex_syntax::is_meta_character(c) {
+        out.push('\\');
+    }
+    out.push(c);
+}
+
+fn take(rest: &mut &str) -> Option<char> {
+    let first = rest.chars().next()?;
+    *rest = &rest[first.len_utf8()..];
+    Some(first)
+}
+
+fn copy(length: usize, rest: &mut &str, out: &mut String) {
+    out.push_str(&rest[..length]);
+    *rest = &rest[length..];
+}
+
+fn translate(mut rest: &str) -> Result<String, &'static str> {
+    let mut out = String::with_capacity(rest.len());
+    while let Some(c) = take(&mut rest) {
+        match c {
+            '\\' if rest.starts_with('Q') => {
+                let (quoted, after) = rest[1..].split_once("\\E").unwrap_or((&rest[1..], ""));
+                quoted.chars().for_each(|c| literal(c, &mut out));
+                rest = after;
+            }
+            '\\' if rest.starts_with(['b', 'B', 'A', 'z']) => {
+                let _ = write!(out, "(?-u:\\{})", &rest[..1]);
+                rest = &rest[1..];
+            }
+            '\\' => drop(escape(&mut rest, &mut out)?),
+            '[' => class(&mut rest, &mut out)?,
+            // Nothing reads a group's name, and Go allows names that `regex` refuses.
+            '(' => {
+                let name = rest.strip_prefix("?P<").or(rest.strip_prefix("?<"));
+                let after = name.map(|name| name.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_'));
+                rest = after.and_then(|after| after.strip_prefix('>')).unwrap_or(rest);
+                out.push('(');
+            }
+            '{' => {
+                let counts = &rest[..rest.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b',').count()];
+                let is_repetition = counts.starts_with(|c| c != ',')
+                    && counts.matches(',').count() <= 1
+                    && rest[counts.len()..].starts_with('}');
+                if is_repetition
+                    && !counts.split_terminator(',').all(|count| count.parse().is_ok_and(|n: u32| n <= COUNT_MAX))
+                {
+                    return Err("invalid repeat count");
+                }
+                out.push_str(if is_repetition { "{" } else { "\\{" });
+            }
+            _ => out.push(c),
+        }
+    }
+    Ok(out)
+}
+
+/// Translates the text after a backslash. Returns whether it stands for one character.
+fn escape(rest: &mut &str, out: &mut String) -> Result<bool, &'static str> {
+    const INVALID: &str = "invalid escape sequence";
+    let c = take(rest).ok_or("trailing backslash at end of expression")?;
+    let not = if c.is_ascii_uppercase() { "^" } else { "" };
+    match c {
+        'd' | 'D' => out.extend(["[", not, "0-9]"]),
+        'w' | 'W' => out.extend(["[", not, "0-9A-Za-z_]"]),
+        's' | 'S' => out.extend(["[", not, "\\t\\n\\f\\r ]"]),
+        'p' | 'P' if rest.starts_with("{^") => {
+            out.push_str(if c == 'p' { "\\P{" } else { "\\p{" });
+            *rest = &rest[2..];
+            copy(rest.find('}').ok_or(INVALID)? + 1, rest, out);
+        }
+        'p' | 'P' | 'x' => {
+            out.extend(['\\', c]);
+            let short = rest.ceil_char_boundary(if c == 'x' { 2 } else { 1 });
+            copy(if rest.starts_with('{') { rest.find('}').ok_or(INVALID)? + 1 } else { short }, rest, out);
+        }
+        '0'..='7' if c == '0' || rest.starts_with(|c: char| c.is_digit(8)) => {
+            let mut digits = String::from(c);
+            copy(rest.chars().take(2).take_while(|c| c.is_digit(8)).count(), rest, &mut digits);
+            literal(u32::from_str_radix(&digits, 8).ok().and_then(char::from_u32).ok_or(INVALID)?, out);
+        }
+        'a' | 'f' | 'n' | 'r' | 't' | 'v' => out.extend(['\\', c]),
+        _ if c.is_ascii() && !c.is_ascii_alphanumeric() => literal(c, out),
+        _ => return Err(INVALID),
+    }
+    Ok(!"dDwWsSpP".contains(c))
+}
+
+/// Translates the text after `[`.
+fn class(rest: &mut &str, out: &mut String) -> Result<(), &'static str> {
+    let member = |rest: &mut &str, out: &mut String| match take(rest).ok_or("missing closing ]")? {
+        '\\' => escape(rest, out),
+        c => {
+            literal(c, out);
+            Ok(true)
+        }
+    };
+    out.push('[');
+    copy(usize::from(rest.starts_with('^')), rest, out);
+    loop {
+        let name =
+            rest.strip_prefix("[:").map(|name| name.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '^'));
+        if let Some(after) = name.and_then(|end| end.strip_prefix(":]")) {
+            copy(rest.len() - after.len(), rest, out);
+        } else if member(rest, out)? && rest.starts_with('-') && !rest.starts_with("-]") {
+            copy(1, rest, out);
+            if !member(rest, out)? {
+                return Err("invalid escape sequence");
+            }
+        }
+        if rest.starts_with(']') {
+            copy(1, rest, out);
+            return Ok(());
+        }
+    }
+}
