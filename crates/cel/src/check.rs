@@ -74,6 +74,8 @@ struct Checker<'e> {
     alike: Vec<(usize, Type, Type)>,
     /// The first constant that has no value.
     bad_constant: Option<String>,
+    /// The weight of the constant patterns so far.
+    pattern_weight: usize,
 }
 
 pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> {
@@ -87,6 +89,7 @@ pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> 
         issues: Vec::new(),
         alike: Vec::new(),
         bad_constant: None,
+        pattern_weight: 0,
     };
     let checked = checker.check(&expr);
     if checker.issues.is_empty() {

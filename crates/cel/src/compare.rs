@@ -16,7 +16,7 @@ fn partial_order(a: Val<'_>, b: Val<'_>) -> Option<Ordering> {
         (Val::Uint(a), Val::Uint(b)) => a.cmp(&b),
         (Val::Bool(a), Val::Bool(b)) => a.cmp(&b),
         (Val::Bytes(a), Val::Bytes(b)) => a.cmp(b),
-        (Val::Timestamp(a), Val::Timestamp(b)) => a.cmp(&b),
+        (Val::Timestamp(a, _), Val::Timestamp(b, _)) => a.cmp(&b),
         (Val::Int(a), Val::Uint(b)) => i128::from(a).cmp(&i128::from(b)),
         (Val::Double(a), Val::Double(b)) => a.partial_cmp(&b)?,
         (Val::Double(a), Val::Int(b)) => a.partial_cmp(&(b as f64))?,
@@ -101,7 +101,7 @@ fn keys_of(list: List<'_>) -> Option<&[String]> {
 /// A text that identifies an item of a `set` or `map` list.
 fn identity<'a>(m: &Meter<'a>, item: Val<'a>, keys: &'a [String]) -> Outcome<'a, String> {
     let text = |value: Val<'a>| value.to_json(m, None, 0).map(|json| json.to_string() + ",");
-    m.work(8 * (1 + keys.len()))?;
+    m.work(1 + keys.len())?;
     match item {
         Val::Map(map) if !keys.is_empty() => {
             keys.iter().map(|key| text(map.field(m, key, 0)?.unwrap_or(Val::Null))).collect()

@@ -1,6 +1,6 @@
 //! Kubernetes' prices of functions and macros, and the charge at run time. `check/estimate.rs` applies the same prices to bounds.
 //!
-//! A price here is never above Kubernetes' price, so an expression that Kubernetes accepts passes here too.
+//! A price here is never above Kubernetes' price. The meter also counts the real work, which those prices may miss.
 
 use crate::Type;
 use crate::meter::{Meter, Outcome};
@@ -109,7 +109,9 @@ impl Cost {
         }
         m.work(arguments.iter().map(|argument| argument.steps()).sum())?;
         m.charge(match (self, arguments) {
-            (Self::Unit | Self::Index, _) | (_, []) => 1,
+            // Kubernetes charges for the key or for the access, not for both.
+            (Self::Index | Self::Identity, _) => 0,
+            (Self::Unit, _) | (_, []) => 1,
             (Self::Traverse | Self::Join, [a, ..]) => a.size() / 10,
             (Self::Validate, [_, text]) => pass(text.size()) * 8,
             (Self::Range, [Val::Int(end)]) => self.price((*end).max(0) as u64, 0),

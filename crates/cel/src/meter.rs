@@ -46,7 +46,8 @@ impl<'a> Meter<'a> {
         let (cost, steps) = (self.cost.take(), self.steps.take());
         let result = run();
         let spent = self.cost.replace(cost).max(self.steps.replace(steps) / STEPS_PER_COST);
-        (result, spent)
+        // A call that exceeds the limit does not run, so the budget does not pay its whole price.
+        (result, spent.min(CALL_COST_MAX))
     }
 
     pub(crate) fn charge(&self, cost: u64) -> Outcome<'a, ()> {

@@ -11,10 +11,8 @@ use regex_syntax::hir::{Class, Hir, HirKind};
 
 /// The bytes of a pattern at most.
 const LENGTH_MAX: usize = 64 << 10;
-/// The Unicode classes of a pattern at most. The parser expands each into several kilobytes.
-const UNICODE_CLASSES_MAX: usize = 256;
 /// The ranges of characters in a pattern at most, with repetitions written out. `[\p{L}\p{N}]{1,256}` has about 200,000.
-const WEIGHT_MAX: usize = 500_000;
+pub(crate) const WEIGHT_MAX: usize = 500_000;
 /// The count of a repetition at most, as in Go.
 const COUNT_MAX: u32 = 1000;
 /// The depth of groups, repetitions and classes at most, because the compiler of `regex` is recursive.
@@ -35,13 +33,12 @@ impl Pattern {
     /// Checks a pattern. The error has the form ``error parsing regexp: missing closing ): `(a` ``.
     pub fn new(source: &str) -> Result<Self, String> {
         let error = |reason: &str| format!("error parsing regexp: {reason}: `{source}`");
-        if source.len() > LENGTH_MAX || source.matches("\\p").chain(source.matches("\\P")).count() > UNICODE_CLASSES_MAX
-        {
+        if source.len() > LENGTH_MAX || weight_of_text(source) > WEIGHT_MAX {
             return Err(error("expression too large"));
         }
         let mut parser = regex_syntax::ParserBuilder::new().nest_limit(DEPTH_MAX).build();
         let tree = parser.parse(&translate(source).map_err(error)?).map_err(|cause| error(reason(&cause)))?;
-        let (weight, positions) = (measure(&tree, true), measure(&tree, false));
+        let (weight, positions) = (measure(&tree, true).max(weight_of_text(source)), measure(&tree, false));
         if weight > WEIGHT_MAX {
             return Err(error("expression too large"));
         }
@@ -63,6 +60,19 @@ impl Pattern {
         let compile = || RegexBuilder::new(&translate(&self.source).ok()?).size_limit(usize::MAX).build().ok();
         self.compiled.get_or_init(compile).as_ref()
     }
+}
+
+/// The work of the parser in units of weight, from the text alone. The parser expands each Unicode class, and under the flag `i`
+/// it visits every character of a wide class.
+pub(crate) fn weight_of_text(source: &str) -> usize {
+    let count = |parts: &[&str]| parts.iter().map(|part| source.matches(part).count()).sum::<usize>();
+    let unicode = count(&["\\p", "\\P"]);
+    let folds_case = source.split("(?").skip(1).any(|flags| flags.trim_start_matches(['m', 's', 'U']).starts_with('i'));
+    let wide = || {
+        let ranges = source.split('-').skip(1).filter(|end| end.starts_with(|c: char| !c.is_ascii())).count();
+        unicode + ranges + count(&["\\D", "\\S", "\\W", "[:^", "-\\x{"])
+    };
+    source.len() + unicode * 1000 + if folds_case { wide() * 20_000 } else { 0 }
 }
 
 fn reason(error: &regex_syntax::Error) -> &'static str {
@@ -124,8 +134,12 @@ fn translate(mut rest: &str) -> Result<String, &'static str> {
             }
             '\\' => drop(escape(&mut rest, &mut out)?),
             '[' => class(&mut rest, &mut out)?,
-            // Nothing reads a group's name, and Go allows names that `regex` refuses.
             '(' => {
+                let flags = rest.strip_prefix('?').map(|flags| flags.trim_start_matches(['i', 'm', 's', 'U', '-']));
+                if flags.is_some_and(|after| !after.starts_with([':', ')', 'P', '<'])) {
+                    return Err("invalid or unsupported Perl syntax");
+                }
+                // Nothing reads a group's name, and Go allows names that `regex` refuses.
                 let name = rest.strip_prefix("?P<").or(rest.strip_prefix("?<"));
                 let after = name.map(|name| name.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_'));
                 rest = after.and_then(|after| after.strip_prefix('>')).unwrap_or(rest);

@@ -31,8 +31,8 @@ pub(crate) enum Val<'a> {
     Bytes(&'a [u8]),
     /// Nanoseconds.
     Duration(i64),
-    /// In UTC.
-    Timestamp(DateTime),
+    /// The time in UTC, and the offset in minutes that `string` writes it with.
+    Timestamp(DateTime, i16),
     Type(&'a str),
     List(List<'a>),
     Map(Map<'a>),
@@ -98,9 +98,9 @@ impl<'a> Val<'a> {
             (Value::String(text), Kind::Duration) => {
                 time::schema_duration(text).map(Self::Duration).ok_or_else(|| fault!(m, "Invalid duration {text}"))
             }
-            (Value::String(text), Kind::Timestamp) => time::schema_timestamp(text)
-                .map(Self::Timestamp)
-                .ok_or_else(|| fault!(m, "Invalid date-time formatted string {text}")),
+            (Value::String(text), Kind::Timestamp) => {
+                time::schema_timestamp(text).ok_or_else(|| fault!(m, "Invalid date-time formatted string {text}"))
+            }
             _ => Err(fault!(
                 m,
                 "invalid data, expected {of}, got {}",
@@ -119,7 +119,7 @@ impl<'a> Val<'a> {
             Self::Str(_) | Self::Pattern(_) => "string",
             Self::Bytes(_) => "bytes",
             Self::Duration(_) => types::DURATION,
-            Self::Timestamp(_) => types::TIMESTAMP,
+            Self::Timestamp(..) => types::TIMESTAMP,
             Self::Type(_) => "type",
             Self::List(_) => "list",
             Self::Map(map) => map.object_name().unwrap_or("map"),

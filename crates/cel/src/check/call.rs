@@ -12,6 +12,7 @@ use crate::library::{self, Function, printf};
 use crate::meter::{Fault, Meter};
 use crate::node::{Access, Literal, Node};
 use crate::parse::{Expr, Form};
+use crate::pattern::WEIGHT_MAX;
 use crate::value::Val;
 use crate::{Pattern, Type};
 
@@ -76,7 +77,13 @@ impl<'e> Checker<'e> {
         match (name, operands) {
             ("matches" | "find" | "findAll", [_, Checked { node: Node::Literal(literal), .. }, ..]) => {
                 let Literal::String(source) = literal else { return };
-                match Pattern::new(source) {
+                if self.pattern_weight > WEIGHT_MAX {
+                    self.bad_constant = Some("the regular expressions are too large".into());
+                    return;
+                }
+                let pattern = Pattern::new(source);
+                self.pattern_weight += pattern.as_ref().map_or(WEIGHT_MAX, |pattern| pattern.weight);
+                match pattern {
                     Ok(pattern) => *literal = Literal::Pattern(Arc::new(pattern)),
                     Err(_) if name == "matches" => drop(self.report(exprs[1].at, "invalid matches argument".into())),
                     Err(message) => self.bad_constant = Some(message),
@@ -171,7 +178,7 @@ impl<'e> Checker<'e> {
             Ok(Val::Uint(value)) => Val::Uint(value),
             Ok(Val::Double(value)) => Val::Double(value),
             Ok(Val::Duration(value)) => Val::Duration(value),
-            Ok(Val::Timestamp(value)) => Val::Timestamp(value),
+            Ok(Val::Timestamp(at, offset)) => Val::Timestamp(at, offset),
             Err(Fault::Failed(message)) => {
                 self.bad_constant.get_or_insert_with(|| message.to_owned());
                 return None;

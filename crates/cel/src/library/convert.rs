@@ -21,7 +21,7 @@ functions! { m;
         [Uint(value)] => Int(value.try_into().or(Err(OVERFLOW))?),
         [Double(value)] => (value.abs() < i64::MAX as f64).then_some(Int(value as i64)).ok_or(OVERFLOW)?,
         [Str(text)] => parsed(m, text.parse().ok().map(Int), "int")?,
-        [Timestamp(at)] => Int(time::seconds(at)),
+        [Timestamp(at, _)] => Int(time::seconds(at)),
     }
     "uint", "T: int uint double string: (T) uint", Unit {
         [Uint(value)] => Uint(value),
@@ -46,9 +46,9 @@ functions! { m;
         [Str(text)] => parsed(m, time::duration(text).map(Duration), DURATION)?,
     }
     "timestamp", "T: timestamp string int: (T) timestamp", Unit {
-        [Timestamp(at)] => Timestamp(at),
-        [Int(seconds)] => time::shift(time::EPOCH, i128::from(seconds) * i128::from(time::SECOND))?,
-        [Str(text)] => parsed(m, time::timestamp(text).map(Timestamp), TIMESTAMP)?,
+        [value @ Timestamp(..)] => value,
+        [Int(seconds)] => time::shift(time::EPOCH, 0, i128::from(seconds) * i128::from(time::SECOND))?,
+        [Str(text)] => parsed(m, time::timestamp(text), TIMESTAMP)?,
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn text(value: Val<'_>) -> Option<Cow<'_, str>> {
         Uint(value) => value.to_string(),
         Double(value) => shortest(value),
         Duration(nanos) => format!("{}s", (nanos / time::SECOND) as f64 + (nanos % time::SECOND) as f64 / 1e9),
-        Timestamp(at) => format!("{at}Z"),
+        Timestamp(at, offset) => time::text(at, offset),
         Ip(address) => address.to_string(),
         Cidr(address, prefix) => format!("{address}/{prefix}"),
         _ => return None,

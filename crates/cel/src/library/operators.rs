@@ -29,7 +29,7 @@ functions! { m;
         [Str(a), Str(b)] => m.string(&[a, b].concat())?,
         [Bytes(a), Bytes(b)] => Bytes(m.keep_slice(&[a, b].concat())?),
         [List(a), List(b)] => concatenate(m, a, b)?,
-        [Timestamp(at), Duration(by)] | [Duration(by), Timestamp(at)] => time::shift(at, i128::from(by))?,
+        [Timestamp(at, zone), Duration(by)] | [Duration(by), Timestamp(at, zone)] => time::shift(at, zone, by.into())?,
         [a, b] => add(a, b)?,
     }
     "_-_", "T: int uint double duration: (T, T) T; (timestamp, duration) timestamp; (timestamp, timestamp) duration", Unit {
@@ -37,8 +37,8 @@ functions! { m;
         [Uint(a), Uint(b)] => Uint(a.checked_sub(b).ok_or(UNSIGNED_OVERFLOW)?),
         [Double(a), Double(b)] => Double(a - b),
         [Duration(a), Duration(b)] => Duration(a.checked_sub(b).ok_or(OVERFLOW)?),
-        [Timestamp(at), Duration(by)] => time::shift(at, -i128::from(by))?,
-        [Timestamp(a), Timestamp(b)] => Duration(a.duration_since(b).as_nanos().try_into().or(Err(OVERFLOW))?),
+        [Timestamp(at, zone), Duration(by)] => time::shift(at, zone, -i128::from(by))?,
+        [Timestamp(a, _), Timestamp(b, _)] => Duration(a.duration_since(b).as_nanos().try_into().or(Err(OVERFLOW))?),
     }
     "_*_", "T: int uint double: (T, T) T", Unit {
         [Int(a), Int(b)] => Int(a.checked_mul(b).ok_or(OVERFLOW)?),
@@ -112,7 +112,7 @@ fn look_up<'a>(m: &Meter<'a>, from: Val<'a>, key: Val<'a>) -> Outcome<'a, Option
 fn is_zero(value: Val<'_>) -> bool {
     match value {
         Null | Bool(false) | Int(0) | Uint(0) | Double(0.0) | Duration(0) => true,
-        Timestamp(at) => at == time::EARLIEST,
+        Timestamp(at, _) => at == time::EARLIEST,
         _ => value.size() == 0,
     }
 }

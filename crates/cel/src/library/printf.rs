@@ -100,7 +100,7 @@ fn clause<'a>(m: &Meter<'a>, letter: char, precision: usize, value: Val<'a>) -> 
             let (sign, exponent) = exponent.strip_prefix('-').map_or(("", exponent), |exponent| ("⁻", exponent));
             let raise = |digit: u8| "⁰¹²³⁴⁵⁶⁷⁸⁹".chars().nth(usize::from(digit - b'0'));
             let exponent: String = format!("{exponent:0>2}").bytes().filter_map(raise).collect();
-            format!("{digits}\u{202f}×\u{202f}10{sign}{exponent}")
+            format!("{digits}×10{sign}{exponent}")
         }
         _ => {
             let rule = match letter {
@@ -143,7 +143,7 @@ fn plain<'a>(m: &Meter<'a>, value: Val<'a>, depth: usize) -> Outcome<'a, String>
         Double(number) if number.is_finite() => format!("{number:.6}"),
         Str(_) | Double(_) => quote(&text),
         Bytes(_) => format!("b{}", quote(&text)),
-        Timestamp(_) => format!("timestamp(\"{text}\")"),
+        Timestamp(..) => format!("timestamp(\"{text}\")"),
         Duration(_) => format!("duration(\"{text}\")"),
         _ => text,
     })

@@ -134,7 +134,7 @@ fn search<'a>(m: &Meter<'a>, text: &str, pattern: Val<'a>, run: &dyn Fn(&Regex) 
         Val::Pattern(pattern) => pattern,
         Str(source) => {
             // A pattern that is no constant compiles at each call: a step is a few dozen nanoseconds of that.
-            m.work(500 + source.len() * 16)?;
+            m.work(500 + crate::pattern::weight_of_text(source).saturating_mul(16))?;
             computed = Pattern::new(source).map_err(|message| fault!(m, "Illegal regex: {message}"))?;
             m.work(computed.weight * 8)?;
             &computed

@@ -18,28 +18,28 @@ const OF_DATE: &str = "timestamp.() int; timestamp.(string) int";
 const OF_TIME: &str = "timestamp.() int; timestamp.(string) int; duration.() int";
 
 functions! { m;
-    "getFullYear", OF_DATE, Unit { [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.year().into()) }
-    "getMonth", OF_DATE, Unit { [Timestamp(at), ref zone @ ..] => Int(i64::from(local(m, at, zone)?.month()) - 1) }
-    "getDayOfYear", OF_DATE, Unit { [Timestamp(at), ref zone @ ..] => Int(i64::from(local(m, at, zone)?.day_of_year()) - 1) }
-    "getDayOfMonth", OF_DATE, Unit { [Timestamp(at), ref zone @ ..] => Int(i64::from(local(m, at, zone)?.day()) - 1) }
-    "getDate", OF_DATE, Unit { [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.day().into()) }
+    "getFullYear", OF_DATE, Unit { [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.year().into()) }
+    "getMonth", OF_DATE, Unit { [Timestamp(at, _), ref zone @ ..] => Int(i64::from(local(m, at, zone)?.month()) - 1) }
+    "getDayOfYear", OF_DATE, Unit { [Timestamp(at, _), ref zone @ ..] => Int(i64::from(local(m, at, zone)?.day_of_year()) - 1) }
+    "getDayOfMonth", OF_DATE, Unit { [Timestamp(at, _), ref zone @ ..] => Int(i64::from(local(m, at, zone)?.day()) - 1) }
+    "getDate", OF_DATE, Unit { [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.day().into()) }
     "getDayOfWeek", OF_DATE, Unit {
-        [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.weekday().to_sunday_zero_offset().into()),
+        [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.weekday().to_sunday_zero_offset().into()),
     }
     "getHours", OF_TIME, Unit {
-        [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.hour().into()),
+        [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.hour().into()),
         [Duration(nanos)] => Int(nanos / HOUR),
     }
     "getMinutes", OF_TIME, Unit {
-        [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.minute().into()),
+        [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.minute().into()),
         [Duration(nanos)] => Int(nanos / (60 * SECOND)),
     }
     "getSeconds", OF_TIME, Unit {
-        [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.second().into()),
+        [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.second().into()),
         [Duration(nanos)] => Int(nanos / SECOND),
     }
     "getMilliseconds", OF_TIME, Unit {
-        [Timestamp(at), ref zone @ ..] => Int(local(m, at, zone)?.millisecond().into()),
+        [Timestamp(at, _), ref zone @ ..] => Int(local(m, at, zone)?.millisecond().into()),
         [Duration(nanos)] => Int(nanos / 1_000_000),
     }
 }
@@ -73,9 +73,9 @@ pub(super) fn seconds(at: DateTime) -> i64 {
     at.duration_since(EPOCH).as_nanos().div_euclid(SECOND.into()) as i64
 }
 
-pub(super) fn shift(at: DateTime, nanos: i128) -> Outcome<'static> {
+pub(super) fn shift(at: DateTime, offset: i16, nanos: i128) -> Outcome<'static> {
     let by = SignedDuration::try_from_nanos_i128(nanos).ok_or(OVERFLOW)?;
-    at.checked_add(by).ok().filter(|at| *at >= EARLIEST).map(Timestamp).ok_or(OVERFLOW)
+    at.checked_add(by).ok().filter(|at| *at >= EARLIEST).map(|at| Timestamp(at, offset)).ok_or(OVERFLOW)
 }
 
 /// Whether a text has the layout, in which `0` is any digit. jiff alone accepts more forms than RFC 3339.
@@ -88,8 +88,8 @@ pub(super) fn date(text: &str) -> Option<Date> {
     has_layout(text, "0000-00-00").then(|| text.parse().ok())?
 }
 
-/// A time in the form of RFC 3339, moved to UTC.
-pub(crate) fn timestamp(text: &str) -> Option<DateTime> {
+/// A time in the form of RFC 3339.
+pub(crate) fn timestamp(text: &str) -> Option<Val<'static>> {
     let (whole, rest) = text.split_at_checked(19)?;
     let zone = rest.strip_prefix('.').map_or(rest, |digits| digits.trim_start_matches(|c: char| c.is_ascii_digit()));
     let offset = match zone {
@@ -99,12 +99,23 @@ pub(crate) fn timestamp(text: &str) -> Option<DateTime> {
     };
     // Digits after the ninth do not count.
     let local: DateTime = text[..(text.len() - zone.len()).min(29)].parse().ok()?;
-    local.checked_sub(offset).ok().filter(|at| *at >= EARLIEST)
+    shift(local, offset.as_mins() as i16, -offset.as_nanos()).ok()
+}
+
+/// The form of RFC 3339, with an offset in minutes.
+pub(super) fn text(at: DateTime, offset: i16) -> String {
+    let sign = if offset < 0 { '-' } else { '+' };
+    match at.checked_add(SignedDuration::from_mins(offset.into())) {
+        Ok(local) if offset != 0 => format!("{local}{sign}{:02}:{:02}", offset.abs() / 60, offset.abs() % 60),
+        _ => format!("{at}Z"),
+    }
 }
 
 /// A string of the format `date` or `date-time`.
-pub(crate) fn schema_timestamp(text: &str) -> Option<DateTime> {
-    timestamp(text).or_else(|| date(text).map(DateTime::from)).or_else(|| timestamp(&text.to_ascii_uppercase()))
+pub(crate) fn schema_timestamp(text: &str) -> Option<Val<'static>> {
+    timestamp(text)
+        .or_else(|| date(text).map(|date| Timestamp(date.into(), 0)))
+        .or_else(|| timestamp(&text.to_ascii_uppercase()))
 }
 
 fn unit(name: &str) -> Option<i64> {
