@@ -11,6 +11,7 @@ pub mod decode;
 pub mod events;
 mod fields;
 mod go_json;
+pub mod indexes;
 mod key;
 mod metadata;
 pub mod name;

@@ -10,13 +10,16 @@ mod manager;
 mod object;
 mod pod;
 mod queue;
+mod workload;
 
 mod cluster_role_aggregation;
 mod deployment;
 mod endpoint_slice;
 mod endpoint_slice_mirroring;
 mod endpoints;
+mod expiry;
 mod garbage_collector;
+mod job;
 mod namespace;
 mod node_lifecycle;
 mod pod_garbage_collector;
@@ -25,6 +28,7 @@ mod service;
 mod service_account;
 mod service_load_balancer;
 mod taint_eviction;
+mod volume_attributes_class;
 
 #[cfg(test)]
 mod testing;
@@ -38,7 +42,9 @@ pub use deployment::DeploymentController;
 pub use endpoint_slice::EndpointSliceController;
 pub use endpoint_slice_mirroring::EndpointSliceMirroringController;
 pub use endpoints::EndpointsController;
+pub use expiry::ExpiryController;
 pub use garbage_collector::GarbageCollector;
+pub use job::JobController;
 pub use manager::{Manager, Work, WorkId};
 pub use namespace::NamespaceController;
 pub use node_lifecycle::NodeLifecycleController;
@@ -47,6 +53,7 @@ pub use replica_set::ReplicaSetController;
 pub use service_account::{RootCaPublisher, ServiceAccountController};
 pub use service_load_balancer::ServiceLoadBalancerController;
 pub use taint_eviction::TaintEvictionController;
+pub use volume_attributes_class::VolumeAttributesClassProtection;
 
 /// Every controller; `root_ca` is the certificate (PEM) that `kube-root-ca.crt` publishes.
 pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
@@ -65,5 +72,9 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(PodGarbageCollector::default()),
         Box::new(GarbageCollector),
         Box::new(EndpointSliceMirroringController::new(rng.fork())),
+        Box::new(JobController::new(rng.fork())),
+        Box::new(ExpiryController::of_jobs()),
+        Box::new(ExpiryController::of_signing_requests()),
+        Box::new(VolumeAttributesClassProtection),
     ]
 }

@@ -46,6 +46,18 @@ pub(crate) fn owner_references(object: &Object, keep: impl Fn(&OwnerReference) -
     if values.is_empty() { Value::Null } else { values.into() }
 }
 
+/// A list of finalizers with or without `name`; null where it is empty, which a merge patch takes for absent.
+pub(crate) fn finalizers(list: &[String], name: &str, present: bool) -> Value {
+    let others = list.iter().map(String::as_str).filter(|other| *other != name);
+    let all: Vec<&str> = others.chain(present.then_some(name)).collect();
+    if all.is_empty() { Value::Null } else { all.into() }
+}
+
+/// A patch that adds or removes one finalizer.
+pub(crate) fn set_finalizer(object: &Object, name: &str, present: bool) -> Action {
+    patch(object, None, json!({"metadata": {"finalizers": finalizers(&object.metadata().finalizers, name, present)}}))
+}
+
 /// The key of the managing controller, where it is of this kind.
 pub(crate) fn controller_key(object: &Object, resource: &GroupResource, kind: &str) -> Option<ObjectKey> {
     let reference = object.metadata().controller()?;

@@ -151,6 +151,11 @@ impl Pod {
         self.status.container_statuses.iter().map(|status| status.restart_count).max().unwrap_or(0)
     }
 
+    /// The number in an annotation, where it is one from 0 to `i32::MAX`.
+    pub(crate) fn annotated_number(&self, name: &str) -> Option<i64> {
+        self.metadata.annotations.get(name)?.parse::<i32>().ok().filter(|number| *number >= 0).map(i64::from)
+    }
+
     /// The cost of its deletion; zero where the annotation is absent or no number.
     pub(crate) fn deletion_cost(&self) -> i64 {
         self.metadata.annotations.get(DELETION_COST).and_then(|text| text.parse().ok()).unwrap_or(0)

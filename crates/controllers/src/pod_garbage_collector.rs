@@ -82,8 +82,14 @@ impl Controller for PodGarbageCollector {
         }
         let node = &entry.pod.spec.node_name;
         if node.is_empty() {
-            let abandoned = entry.is_going();
-            return if abandoned { vec![force(key, Some(&entry.object))].into() } else { self.surplus().into() };
+            if !entry.is_going() {
+                return self.surplus().into();
+            }
+            // No node ends this pod, and the owner of a finalizer may wait for its last phase.
+            if !entry.pod.is_terminal() && !entry.object.metadata().finalizers.is_empty() {
+                return vec![patch(&entry.object, Some("status"), json!({"status": {"phase": "Failed"}}))].into();
+            }
+            return vec![force(key, Some(&entry.object))].into();
         }
         if context.view.object(&ObjectKey::new(NODES, "", node)).is_some() {
             self.missing.remove(node);

@@ -16,12 +16,13 @@ use crate::{Action, Context, Controller, Manager, Patch};
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
 
-const KINDS: [(&str, GroupResource, Gvk); 11] = [
+const KINDS: [(&str, GroupResource, Gvk); 12] = [
     ("clusterrole", r::CLUSTER_ROLES, r::CLUSTER_ROLE),
     ("cm", r::CONFIG_MAPS, r::CONFIG_MAP),
     ("deployment", r::DEPLOYMENTS, r::DEPLOYMENT),
     ("endpoints", r::ENDPOINTS, r::ENDPOINTS_KIND),
     ("slice", r::ENDPOINT_SLICES, r::ENDPOINT_SLICE),
+    ("job", r::JOBS, r::JOB),
     ("namespace", r::NAMESPACES, r::NAMESPACE),
     ("node", r::NODES, r::NODE),
     ("pod", r::PODS, r::POD),
@@ -84,7 +85,7 @@ impl World {
             "template": {"metadata": {"labels": {"app": name}}, "spec": {"containers": [{"name": "c", "image": "v1"}]}},
         });
         match &*key.resource.resource {
-            "replicasets" | "deployments" => {
+            "replicasets" | "deployments" | "jobs" => {
                 value["metadata"]["labels"] = json!({"app": name});
                 value["spec"] = workload;
             }

@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Object;
-use coracle_api::resources::{PODS, REPLICA_SETS};
+use coracle_api::resources::PODS;
 use coracle_base::Timestamp;
 
 use crate::Context;
 use crate::pod::PodEntry;
 
 /// The `surplus` pods that are deleted first. A pod is available once it has been ready for `min_ready`.
-pub(super) fn first_to_go(
+pub(crate) fn first_to_go(
     context: Context<'_>,
     set: &Object,
     min_ready: Duration,
@@ -64,7 +64,7 @@ fn neighbours(context: Context<'_>, set: &Object) -> BTreeMap<String, usize> {
     let siblings: Vec<_> = match set.metadata().controller() {
         Some(owner) => view
             .owned_by(&owner.uid)
-            .filter(|object| object.key().resource == REPLICA_SETS)
+            .filter(|object| object.key().resource == set.key().resource)
             .filter_map(|object| object.metadata().uid.clone())
             .collect(),
         None => set.metadata().uid.iter().cloned().collect(),

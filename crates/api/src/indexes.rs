@@ -1,0 +1,142 @@
+//! Sets of completion indexes of a Job, and their text form: `1,3-5,7`.
+//!
+//! A set holds intervals, so its size follows the length of its text and not the number of its indexes.
+
+use std::fmt;
+
+/// A set of indexes from 0 to `i32::MAX`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Indexes {
+    /// First and last index of each interval, ascending, with a gap between neighbours.
+    intervals: Vec<(i64, i64)>,
+}
+
+impl Indexes {
+    /// Reads the text form.
+    ///
+    /// # Errors
+    ///
+    /// Kubernetes' sentence for a text that is malformed, does not ascend, or has an index that is not below `completions`.
+    pub fn parse(text: &str, completions: i64) -> Result<Self, String> {
+        if text.is_empty() {
+            return Ok(Self::default());
+        }
+        let (mut intervals, mut previous) = (Vec::new(), -1);
+        let mut next = |word: &str| {
+            let index: i64 =
+                word.parse().map_err(|_| format!("cannot convert string to integer for index: {word:?}"))?;
+            if index >= completions.min(i32::MAX.into()) {
+                return Err(format!("too large index: {word:?}"));
+            }
+            if index <= previous {
+                return Err(format!("non-increasing order, previous: {previous}, current: {index}"));
+            }
+            previous = index;
+            Ok(index)
+        };
+        for fragment in text.split(',') {
+            intervals.push(match fragment.split_once('-') {
+                Some((_, last)) if last.contains('-') => {
+                    return Err(format!("the fragment {fragment:?} violates the requirement that an index interval can have at most two parts separated by '-'"));
+                }
+                Some((first, last)) => (next(first)?, next(last)?),
+                None => next(fragment).map(|index| (index, index))?,
+            });
+        }
+        Ok(Self::joined(intervals))
+    }
+
+    fn joined(mut intervals: Vec<(i64, i64)>) -> Self {
+        intervals.sort_unstable();
+        intervals.dedup_by(|next, kept| {
+            let touches = next.0 <= kept.1 + 1;
+            if touches {
+                kept.1 = kept.1.max(next.1);
+            }
+            touches
+        });
+        Self { intervals }
+    }
+
+    /// The set with these indexes added.
+    #[must_use]
+    pub fn with(&self, indexes: impl IntoIterator<Item = i64>) -> Self {
+        Self::joined(self.intervals.iter().copied().chain(indexes.into_iter().map(|index| (index, index))).collect())
+    }
+
+    /// The indexes of both sets.
+    #[must_use]
+    pub fn union(&self, other: &Self) -> Self {
+        Self::joined([&self.intervals[..], &other.intervals].concat())
+    }
+
+    /// The indexes below `end`.
+    #[must_use]
+    pub fn below(&self, end: i64) -> Self {
+        let begun = self.intervals.iter().filter(|(first, _)| *first < end);
+        Self { intervals: begun.map(|&(first, last)| (first, last.min(end - 1))).collect() }
+    }
+
+    /// The number of indexes.
+    pub fn count(&self) -> i64 {
+        self.intervals.iter().map(|(first, last)| last - first + 1).sum()
+    }
+
+    /// The number of indexes that both sets have.
+    pub fn count_common(&self, other: &Self) -> i64 {
+        self.count() + other.count() - self.union(other).count()
+    }
+
+    /// Whether the set has the index.
+    pub fn contains(&self, index: i64) -> bool {
+        let at = self.intervals.partition_point(|(_, last)| *last < index);
+        self.intervals.get(at).is_some_and(|(first, _)| *first <= index)
+    }
+
+    /// The indexes below `end` that the set lacks, ascending.
+    pub fn missing(&self, end: i64) -> impl Iterator<Item = i64> {
+        let starts = [0].into_iter().chain(self.intervals.iter().map(|(_, last)| last + 1));
+        let stops = self.intervals.iter().map(|(first, _)| *first).chain([end]);
+        starts.zip(stops).flat_map(move |(start, stop)| start..stop.min(end))
+    }
+}
+
+impl fmt::Display for Indexes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, (first, last)) in self.intervals.iter().enumerate() {
+            write!(f, "{}{first}", if at == 0 { "" } else { "," })?;
+            if last > first {
+                // Kubernetes writes two neighbours as a list.
+                write!(f, "{}{last}", if last - first == 1 { ',' } else { '-' })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::collection::btree_set;
+
+    use super::*;
+
+    #[test]
+    fn three_neighbours_are_an_interval_and_two_are_a_list() {
+        assert_eq!(Indexes::default().with([7, 0, 1, 3, 5, 4]).to_string(), "0,1,3-5,7");
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn intervals_behave_as_a_plain_set(a in btree_set(0..30_i64, 0..25), b in btree_set(0..30_i64, 0..25), end in 0..33_i64) {
+            let of = |set: &BTreeSet<i64>| Indexes::default().with(set.iter().copied());
+            let set = of(&a);
+            assert_eq!(Indexes::parse(&set.to_string(), 30).as_ref(), Ok(&set));
+            assert_eq!(set.count_common(&of(&b)), a.intersection(&b).count() as i64);
+            assert_eq!(set.below(end).count(), a.range(..end).count() as i64);
+            assert_eq!(set.contains(end), a.contains(&end));
+            assert!(set.missing(end).eq((0..end).filter(|index| !a.contains(index))));
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Jobs: pods that run until enough of them have succeeded, or too many have failed.
+//!
+//! A reconcile counts the ended pods (`tally.rs`), decides whether the Job is over (`verdict.rs`), creates and deletes pods
+//! (`scale.rs`), and writes the status. Any action may fail alone, so an action depends only on the stored status, never on the one beside it.
+//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/job/>.
+
+mod policy;
+mod scale;
+mod tally;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_api::resources::{JOB, JOBS, PODS};
+use coracle_api::{Object, ObjectKey, Uid};
+use coracle_base::{Rng, Timestamp};
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use self::scale::Backoff;
+use self::tally::Tally;
+use self::verdict::Verdict;
+use crate::object::{condition_status, count, list, patch_status, read, set_condition, set_finalizer, value_of};
+use crate::workload::{Batches, REST_PER_POD, Workload, owners_of};
+use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
+
+/// The finalizer that keeps a pod until the Job's status has counted it.
+const TRACKING: &str = "batch.kubernetes.io/job-tracking";
+/// The annotation and the label with a pod's index.
+const INDEX: &str = "batch.kubernetes.io/job-completion-index";
+/// The annotations with the numbers of counted and of ignored failures that an index had before this pod.
+const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
+const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
+/// How many finalizers one reconcile removes: the manager takes no more actions.
+const RELEASES_MAX: usize = 100;
+
+/// The controller's memory of a running Job. A new leader starts without it, which can shorten one back-off.
+#[derive(Debug, Default)]
+struct Progress {
+    uid: Option<Uid>,
+    batches: Batches,
+    backoff: Backoff,
+}
+
+/// The Job controller. Its keys are Jobs, and pods whose tracking finalizer no Job needs any more.
+#[derive(Debug)]
+pub struct JobController {
+    rng: Rng,
+    progress: BTreeMap<ObjectKey, Progress>,
+}
+
+impl JobController {
+    /// A controller that draws pod names from `rng`.
+    pub fn new(rng: Rng) -> Self {
+        Self { rng, progress: BTreeMap::new() }
+    }
+}
+
+impl Controller for JobController {
+    fn name(&self) -> &'static str {
+        "job-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::of(JOBS, keys_of_job), Watch::of(PODS, keys_of_pod)]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let Context { view, now } = context;
+        if key.resource == PODS {
+            let pod = view.object(key).filter(|pod| is_abandoned(view, pod));
+            return Vec::from_iter(pod.map(|pod| set_finalizer(pod, TRACKING, false))).into();
+        }
+        let Some((object, value)) = read(view, key).filter(|(_, job)| is_ours(job) && finished(job).is_none()) else {
+            self.progress.remove(key);
+            return Outcome::default();
+        };
+        let progress = self.progress.entry(key.clone()).or_default();
+        if progress.uid != object.metadata().uid {
+            *progress = Progress { uid: object.metadata().uid.clone(), ..Progress::default() };
+        }
+        let job = Workload { object: &object, value: &value, gvk: JOB, finalizer: Some(TRACKING) };
+        let mut actions = Vec::new();
+        let pods = job.claim(view, &mut actions);
+        if !actions.is_empty() {
+            return actions.into();
+        }
+        let stored = Verdict::stored(&value);
+        let tally = Tally::of(&job, &pods, stored.as_ref());
+        let verdict = stored.clone().or_else(|| Verdict::reach(&value, &tally, now.wall));
+        write_status(&job, &tally, verdict.as_ref(), now.wall, &mut actions);
+        progress.batches.report(view, &job, &mut actions);
+        let (before, mut wake) = (actions.len(), None);
+        if stored.is_some() {
+            progress.batches.delete(&tally.active, &mut actions);
+        } else if verdict.is_none() && !job.is_going() {
+            let retry = scale::scale(context, &job, &tally, progress, &mut self.rng, &mut actions);
+            wake = retry.into_iter().chain(verdict::deadline(&value)).min();
+        }
+        actions.extend(tally.counted.iter().take(RELEASES_MAX).map(|pod| set_finalizer(&pod.object, TRACKING, false)));
+        let rest = if actions.len() > before { Duration::ZERO } else { REST_PER_POD * pods.len() as u32 };
+        Outcome { actions, requeue_after: wake.map(|at| at.saturating_since(now.wall)), rest }
+    }
+
+    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        if let Some(progress) = self.progress.get_mut(key) {
+            progress.batches.refused(failures);
+        }
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.progress.remove(key);
+    }
+}
+
+/// The condition `Complete` or `Failed` of a finished Job.
+pub(crate) fn finished(job: &Value) -> Option<&Value> {
+    let mut conditions = list(&job["status"]["conditions"]).iter();
+    conditions.find(|one| one["status"] == "True" && (one["type"] == "Complete" || one["type"] == "Failed"))
+}
+
+fn is_ours(job: &Value) -> bool {
+    job["spec"]["managedBy"].as_str().is_none_or(|name| name == "kubernetes.io/job-controller")
+}
+
+fn is_tracked(pod: &Object) -> bool {
+    pod.metadata().finalizers.iter().any(|name| name == TRACKING)
+}
+
+/// Whether a controller, this one or another, still counts the pods of the Job.
+fn is_counting(view: &View, job: &Uid) -> bool {
+    view.by_uid(job).and_then(|job| value_of(view, job)).is_some_and(|job| !is_ours(&job) || finished(&job).is_none())
+}
+
+fn is_abandoned(view: &View, pod: &Object) -> bool {
+    is_tracked(pod)
+        && pod.metadata().controller().is_none_or(|owner| {
+            owner.kind == "Job" && owner.api_version == "batch/v1" && !is_counting(view, &owner.uid)
+        })
+}
+
+fn keys_of_job(view: &View, job: &Object) -> Vec<ObjectKey> {
+    let mut keys = vec![job.key().clone()];
+    if let Some(uid) = job.metadata().uid.as_ref().filter(|uid| !is_counting(view, uid)) {
+        let pods = view.owned_by(uid).filter(|pod| pod.key().resource == PODS && is_tracked(pod));
+        keys.extend(pods.map(|pod| pod.key().clone()));
+    }
+    keys
+}
+
+fn keys_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
+    let mut keys = owners_of(view, pod, &JOBS, "Job");
+    keys.extend(is_abandoned(view, pod).then(|| pod.key().clone()));
+    keys
+}
+
+fn write_status(
+    job: &Workload<'_>,
+    tally: &Tally<'_>,
+    verdict: Option<&Verdict>,
+    now: Timestamp,
+    actions: &mut Vec<Action>,
+) {
+    let (spec, old) = (&job.value["spec"], &job.value["status"]);
+    let mut status = tally.status(job.value);
+    status["active"] = count(tally.active.len() as i64);
+    status["ready"] = tally.active.iter().filter(|entry| entry.pod.is_ready()).count().into();
+    status["terminating"] = tally.terminating.len().into();
+    let mut conditions = list(&old["conditions"]).to_vec();
+    let was_suspended = condition_status(&conditions, "Suspended") == "True";
+    let suspended = spec["suspend"] == true && verdict.is_none();
+    if suspended {
+        status["startTime"] = Value::Null;
+    } else if old["startTime"].is_null() {
+        status["startTime"] = now.rfc3339().into();
+    }
+    let mut set = |name: &str, value: &str, reason: &str, message: &str| {
+        if condition_status(&conditions, name) != value {
+            set_condition(&mut conditions, name, value, reason, message, now);
+            for condition in conditions.iter_mut().filter(|condition| condition["type"] == name) {
+                condition["lastProbeTime"] = now.rfc3339().into();
+            }
+        }
+    };
+    let mut event = None;
+    if let Some(Verdict { succeeded, reason, message }) = verdict {
+        set(if *succeeded { "SuccessCriteriaMet" } else { "FailureTarget" }, "True", reason, message);
+        if tally.is_settled && *succeeded {
+            set("Complete", "True", reason, message);
+            // The clock of a new leader may be behind, and the API server refuses an end before the start.
+            let start = crate::object::time(&old["startTime"]).unwrap_or(now);
+            status["completionTime"] = now.max(start).rfc3339().into();
+            event = Some(job.event(EventType::Normal, "Completed", "Job completed".into()));
+        } else if tally.is_settled {
+            set("Failed", "True", reason, message);
+            event = Some(job.event(EventType::Warning, reason, message.clone()));
+        }
+    } else if suspended != was_suspended {
+        let (value, reason, message) =
+            if suspended { ("True", "Suspended", "Job suspended") } else { ("False", "Resumed", "Job resumed") };
+        set("Suspended", value, &format!("Job{reason}"), message);
+        event = Some(job.event(EventType::Normal, reason, message.into()));
+    }
+    if !conditions.is_empty() {
+        status["conditions"] = json!(conditions);
+    }
+    actions.extend(patch_status(job.object, job.value, status));
+    actions.extend(event);
+}

@@ -1,0 +1,165 @@
+//! Creates and deletes the pods of a running Job, and waits after failures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_api::{ObjectKey, Uid};
+use coracle_base::{Rng, Timestamp};
+use serde_json::{Value, json};
+
+use super::policy::ended_at;
+use super::tally::{Retry, Tally, index_of, is_indexed, waits_for_termination};
+use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, RELEASES_MAX, TRACKING, is_tracked};
+use crate::object::{list, number, set_finalizer};
+use crate::pod::PodEntry;
+use crate::workload::{PREFIX_MAX, Workload, first_to_go};
+use crate::{Action, Context};
+
+/// The wait after one failure. It doubles with each further one.
+const DELAY_FIRST: Duration = Duration::from_secs(10);
+const DELAY_MAX: Duration = Duration::from_mins(10);
+/// The number of failures at which the wait has reached its maximum.
+const FAILURES_MAX: usize = 7;
+
+fn delay(failures: usize) -> Duration {
+    (DELAY_FIRST * (1 << (failures.clamp(1, FAILURES_MAX) - 1))).min(DELAY_MAX)
+}
+
+/// The latest failures of a Job since its last success.
+#[derive(Debug, Default)]
+pub(super) struct Backoff {
+    success: Option<Timestamp>,
+    failures: BTreeMap<Option<Uid>, Timestamp>,
+}
+
+impl Backoff {
+    /// Notes ended pods, which may repeat from call to call. Returns the earliest time for a new pod.
+    fn note(&mut self, ended: &[&PodEntry], now: Timestamp) -> Option<Timestamp> {
+        for entry in ended {
+            let at = ended_at(entry).min(now);
+            if entry.pod.status.phase == "Succeeded" {
+                self.success = self.success.max(Some(at));
+            } else {
+                self.failures.entry(entry.uid().cloned()).or_insert(at);
+            }
+        }
+        let mut failures = Vec::from_iter(std::mem::take(&mut self.failures));
+        failures.retain(|(_, at)| Some(*at) >= self.success);
+        failures.sort_by_key(|(_, at)| *at);
+        self.failures = failures.into_iter().rev().take(FAILURES_MAX).collect();
+        Some(*self.failures.values().max()? + delay(self.failures.len()))
+    }
+}
+
+/// Brings the number of active pods to the wanted one. Returns the time at which a back-off ends.
+pub(super) fn scale(
+    context: Context<'_>,
+    job: &Workload<'_>,
+    tally: &Tally<'_>,
+    progress: &mut Progress,
+    rng: &mut Rng,
+    actions: &mut Vec<Action>,
+) -> Option<Timestamp> {
+    let (spec, now) = (&job.value["spec"], context.now.wall);
+    let not_before =
+        if spec["backoffLimitPerIndex"].is_null() { progress.backoff.note(&tally.ended, now) } else { None };
+    let wanted = wanted(spec, tally);
+    let surplus = surplus(context, job, tally, wanted);
+    if !surplus.is_empty() {
+        // The finalizer goes first, or the deleted pod would count as failed.
+        let (tracked, free): (Vec<_>, Vec<_>) = surplus.into_iter().partition(|entry| is_tracked(&entry.object));
+        progress.batches.delete(&free, actions);
+        actions.extend(tracked.iter().take(RELEASES_MAX).map(|entry| set_finalizer(&entry.object, TRACKING, false)));
+        return None;
+    }
+    // The Job was resumed or grew between those two steps.
+    let spared = tally.active.iter().filter(|entry| !is_tracked(&entry.object));
+    actions.extend(spared.take(RELEASES_MAX).map(|entry| set_finalizer(&entry.object, TRACKING, true)));
+    let terminating = if waits_for_termination(spec) { &tally.terminating[..] } else { &[] };
+    let missing = wanted.saturating_sub(tally.active.len() + terminating.len());
+    if missing == 0 {
+        progress.batches.start_over();
+        return None;
+    }
+    if not_before.is_some_and(|at| at > now) {
+        return not_before;
+    }
+    if !is_indexed(spec) {
+        let generate_name = format!("{}-", job.object.key().name);
+        progress.batches.create((0..missing).map(|_| job.new_pod(&generate_name, rng)), actions);
+        return None;
+    }
+    let running = tally.active.iter().chain(terminating.iter().copied()).filter_map(|entry| index_of(spec, entry));
+    let taken = tally.completed_indexes.union(&tally.failed_indexes).with(running);
+    let mut waits = Vec::new();
+    let pods = taken.missing(number(&spec["completions"], 0)).take(missing).filter_map(|index| {
+        let retry = tally.retries.get(&index);
+        let due = retry.map(|retry| ended_at(retry.pod) + delay((retry.failures + retry.ignored) as usize));
+        let wait = due.filter(|at| *at > now);
+        waits.extend(wait);
+        wait.is_none().then(|| indexed_pod(job, index, retry, rng))
+    });
+    progress.batches.create(pods, actions);
+    waits.into_iter().min()
+}
+
+fn wanted(spec: &Value, tally: &Tally<'_>) -> usize {
+    let (parallelism, succeeded) = (number(&spec["parallelism"], 1), tally.succeeded.total());
+    match spec["completions"].as_i64() {
+        _ if spec["suspend"] == true => 0,
+        Some(completions) => parallelism.min(completions - succeeded).max(0) as usize,
+        // In a work queue the first success says that the queue is empty. The other pods finish their items.
+        None if succeeded > 0 => tally.active.len(),
+        None => parallelism.max(0) as usize,
+    }
+}
+
+/// The active pods to delete: pods without an open index of their own, then the lowest in rank.
+fn surplus(context: Context<'_>, job: &Workload<'_>, tally: &Tally<'_>, wanted: usize) -> Vec<PodEntry> {
+    let spec = &job.value["spec"];
+    let beyond = |best_first: &[PodEntry]| -> Vec<PodEntry> {
+        let (mut indexes, mut kept) = (BTreeSet::new(), 0);
+        let goes = |entry: &&PodEntry| {
+            let has_work = !is_indexed(spec)
+                || index_of(spec, entry).is_some_and(|index| !tally.is_decided(index) && indexes.insert(index));
+            kept += usize::from(has_work);
+            !has_work || kept > wanted
+        };
+        best_first.iter().filter(goes).cloned().collect()
+    };
+    // Ranking is costly, and most reconciles delete nothing.
+    if beyond(&tally.active).is_empty() {
+        return Vec::new();
+    }
+    let mut ranked = first_to_go(context, job.object, Duration::ZERO, &tally.active, tally.active.len());
+    ranked.sort_by_key(|entry| is_tracked(&entry.object));
+    ranked.reverse();
+    beyond(&ranked)
+}
+
+fn indexed_pod(job: &Workload<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &mut Rng) -> (ObjectKey, Value) {
+    let (name, end) = (&job.object.key().name, format!("-{index}-"));
+    let start: String = name.chars().take(PREFIX_MAX - end.len()).collect();
+    let (key, mut pod) = job.new_pod(&(start + &end), rng);
+    pod["metadata"]["labels"][INDEX] = index.to_string().into();
+    let annotations = &mut pod["metadata"]["annotations"];
+    annotations[INDEX] = index.to_string().into();
+    if !job.value["spec"]["backoffLimitPerIndex"].is_null() {
+        annotations[FAILURES] = retry.map_or(0, |retry| retry.failures).to_string().into();
+        if let Some(retry) = retry.filter(|retry| retry.ignored > 0) {
+            annotations[IGNORED_FAILURES] = retry.ignored.to_string().into();
+        }
+    }
+    pod["spec"]["hostname"] = format!("{name}-{index}").into();
+    let source = json!({"fieldRef": {"fieldPath": format!("metadata.labels['{INDEX}']")}});
+    let variable = json!({"name": "JOB_COMPLETION_INDEX", "valueFrom": source});
+    for field in ["initContainers", "containers"] {
+        for container in pod["spec"].get_mut(field).and_then(Value::as_array_mut).into_iter().flatten() {
+            let env = list(&container["env"]);
+            if !env.iter().any(|other| other["name"] == variable["name"]) {
+                container["env"] = env.iter().chain([&variable]).cloned().collect();
+            }
+        }
+    }
+    (key, pod)
+}

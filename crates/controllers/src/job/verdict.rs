@@ -1,0 +1,82 @@
+//! Whether a Job has succeeded or failed. The status keeps the first verdict, as `SuccessCriteriaMet` or `FailureTarget`.
+
+use std::time::Duration;
+
+use coracle_api::indexes::Indexes;
+use coracle_base::Timestamp;
+use serde_json::Value;
+
+use super::policy::restarts;
+use super::tally::Tally;
+use crate::object::{condition, list, number, text, time};
+
+#[derive(Clone, Debug)]
+pub(super) struct Verdict {
+    pub(super) succeeded: bool,
+    pub(super) reason: String,
+    pub(super) message: String,
+}
+
+impl Verdict {
+    fn new(succeeded: bool, reason: &str, message: &str) -> Self {
+        Self { succeeded, reason: reason.to_owned(), message: message.to_owned() }
+    }
+
+    /// The verdict in the Job's status.
+    pub(super) fn stored(job: &Value) -> Option<Self> {
+        [("SuccessCriteriaMet", true), ("FailureTarget", false)].into_iter().find_map(|(name, succeeded)| {
+            let found =
+                condition(list(&job["status"]["conditions"]), name).filter(|found| found["status"] == "True")?;
+            Some(Self::new(succeeded, text(&found["reason"]), text(&found["message"])))
+        })
+    }
+
+    /// The verdict that the pods and the time call for. A reason to fail wins over a reason to succeed.
+    pub(super) fn reach(job: &Value, tally: &Tally<'_>, now: Timestamp) -> Option<Self> {
+        let spec = &job["spec"];
+        let (limit, completions) = (number(&spec["backoffLimit"], 6), number(&spec["completions"], 1));
+        let restarts_in_place = spec["template"]["spec"]["restartPolicy"] == "OnFailure";
+        let failed_indexes = tally.failed_indexes.count();
+        let mut success_rules = list(&spec["successPolicy"]["rules"]).iter();
+        Some(if let Some(message) = &tally.fatal {
+            Self::new(false, "PodFailurePolicy", message)
+        } else if tally.failures() > limit
+            || (restarts_in_place && tally.active.iter().map(restarts).sum::<i64>() >= limit.max(1))
+        {
+            Self::new(false, "BackoffLimitExceeded", "Job has reached the specified backoff limit")
+        } else if deadline(job).is_some_and(|at| at <= now) {
+            Self::new(false, "DeadlineExceeded", "Job was active longer than specified deadline")
+        } else if failed_indexes > number(&spec["maxFailedIndexes"], i64::MAX) {
+            Self::new(
+                false,
+                "MaxFailedIndexesExceeded",
+                "Job has exceeded the specified maximal number of failed indexes",
+            )
+        } else if failed_indexes > 0 && failed_indexes + tally.completed_indexes.count() >= completions {
+            Self::new(false, "FailedIndexes", "Job has failed indexes")
+        } else if let Some(index) = success_rules.position(|rule| is_met(rule, &tally.completed_indexes)) {
+            Self::new(true, "SuccessPolicy", &format!("Matched rules at index {index}"))
+        } else if tally.succeeded.total() >= completions && tally.active.is_empty() {
+            Self::new(true, "CompletionsReached", "Reached expected number of succeeded pods")
+        } else {
+            return None;
+        })
+    }
+}
+
+/// When `activeDeadlineSeconds` runs out. A suspended Job has no deadline.
+pub(super) fn deadline(job: &Value) -> Option<Timestamp> {
+    let seconds = job["spec"]["activeDeadlineSeconds"].as_u64().filter(|_| job["spec"]["suspend"] != true)?;
+    Some(time(&job["status"]["startTime"])? + Duration::from_secs(seconds))
+}
+
+fn is_met(rule: &Value, completed: &Indexes) -> bool {
+    let (reached, all) = match rule["succeededIndexes"].as_str() {
+        Some(text) => {
+            let required = Indexes::parse(text, i64::MAX).unwrap_or_default();
+            (required.count_common(completed), required.count())
+        }
+        None => (completed.count(), i64::MAX),
+    };
+    reached >= number(&rule["succeededCount"], all).max(1)
+}

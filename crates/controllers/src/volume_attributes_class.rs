@@ -1,0 +1,50 @@
+//! Removes the protecting finalizer of a deleted VolumeAttributesClass once no volume and no claim names the class.
+
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTRIBUTES_CLASSES};
+use coracle_api::{Object, ObjectKey};
+use coracle_store::View;
+
+use crate::object::set_finalizer;
+use crate::{Context, Controller, Outcome, Watch};
+
+const FINALIZER: &str = "kubernetes.io/vac-protection";
+
+/// The protection controller of VolumeAttributesClasses.
+#[derive(Debug)]
+pub struct VolumeAttributesClassProtection;
+
+impl Controller for VolumeAttributesClassProtection {
+    fn name(&self) -> &'static str {
+        "volumeattributesclass-protection-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::own(VOLUME_ATTRIBUTES_CLASSES),
+            Watch::of(PERSISTENT_VOLUMES, classes_of),
+            Watch::of(PERSISTENT_VOLUME_CLAIMS, classes_of),
+        ]
+    }
+
+    fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
+        let is_used_by = |resource| view.list(&resource, None).any(|user| classes_of(view, user).contains(key));
+        let free = view.object(key).filter(|class| {
+            class.metadata().deletion_timestamp.is_some()
+                && class.metadata().finalizers.iter().any(|name| name == FINALIZER)
+                && !is_used_by(PERSISTENT_VOLUMES)
+                && !is_used_by(PERSISTENT_VOLUME_CLAIMS)
+        });
+        Vec::from_iter(free.map(|class| set_finalizer(class, FINALIZER, false))).into()
+    }
+}
+
+fn classes_of(_view: &View, user: &Object) -> Vec<ObjectKey> {
+    let value = user.value(None);
+    let places = [
+        "/spec/volumeAttributesClassName",
+        "/status/currentVolumeAttributesClassName",
+        "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
+    ];
+    let names = places.into_iter().filter_map(|place| value.pointer(place)?.as_str());
+    names.map(|name| ObjectKey::new(VOLUME_ATTRIBUTES_CLASSES, "", name)).collect()
+}

@@ -1,0 +1,202 @@
+//! The parts that all controllers of pods share: adopting and releasing, creating in slow start, deleting by rank.
+//!
+//! Batches of new pods double while the API server refuses none, so a template that cannot run costs one request at a time.
+//! The Events of created and deleted pods follow in the next reconcile, when the result is known.
+
+mod rank;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_api::resources::PODS;
+use coracle_api::{GroupResource, Gvk, Object, ObjectKey};
+use coracle_base::Rng;
+use coracle_store::View;
+use serde_json::{Value, json};
+
+pub(crate) use self::rank::first_to_go;
+use crate::object::{
+    controller_key, controller_reference, delete, finalizers, owner_references, patch, selecting, selector_of,
+};
+use crate::pod::PodEntry;
+use crate::{Action, EventRecord, EventType, Failure, Verb};
+
+/// How many pods are created or deleted at once. With their Events, they fill the actions that the manager takes of a key.
+const BATCH_MAX: usize = 50;
+/// How long a workload rests per pod between two reconciles: it bounds the share of time that a large one takes.
+pub(crate) const REST_PER_POD: Duration = Duration::from_micros(20);
+/// The longest beginning of a pod's name: with five random characters it is still a host name.
+pub(crate) const PREFIX_MAX: usize = 58;
+
+/// The keys of the workloads that a changed pod concerns: its controller, or the candidates to adopt it.
+pub(crate) fn owners_of(view: &View, pod: &Object, resource: &GroupResource, kind: &str) -> Vec<ObjectKey> {
+    if pod.metadata().controller().is_some() {
+        return controller_key(pod, resource, kind).into_iter().collect();
+    }
+    if pod.metadata().labels.is_empty() { Vec::new() } else { selecting(view, resource, pod) }
+}
+
+/// An object with `spec.selector` and `spec.template`.
+#[derive(Debug)]
+pub(crate) struct Workload<'a> {
+    pub(crate) object: &'a Object,
+    pub(crate) value: &'a Value,
+    pub(crate) gvk: Gvk,
+    /// The finalizer that each of its pods gets.
+    pub(crate) finalizer: Option<&'static str>,
+}
+
+impl Workload<'_> {
+    /// Its pods, ended and terminating ones too. Adopts matching orphans, and releases pods that no longer match.
+    pub(crate) fn claim(&self, view: &View, actions: &mut Vec<Action>) -> Vec<PodEntry> {
+        let selector = selector_of(self.value);
+        let own = &self.object.metadata().uid;
+        let mut pods = Vec::new();
+        for object in view.list(&PODS, Some(&self.object.key().namespace)) {
+            let metadata = object.metadata();
+            let controller = metadata.controller();
+            if controller.is_some_and(|reference| Some(&reference.uid) != own.as_ref()) {
+                continue;
+            }
+            let matches = selector.matches(&metadata.labels);
+            match controller {
+                Some(_) if matches => pods.extend(PodEntry::of(view, object)),
+                Some(_) => actions.push(self.set_owned(object, false)),
+                None if !matches || self.is_going() || metadata.deletion_timestamp.is_some() => {}
+                None => {
+                    if PodEntry::of(view, object).is_some_and(|entry| entry.is_active()) {
+                        actions.push(self.set_owned(object, true));
+                    }
+                }
+            }
+        }
+        pods
+    }
+
+    /// Whether it is being deleted.
+    pub(crate) fn is_going(&self) -> bool {
+        self.object.metadata().deletion_timestamp.is_some()
+    }
+
+    fn set_owned(&self, pod: &Object, owned: bool) -> Action {
+        let uid = self.object.metadata().uid.as_ref();
+        let own = owned.then(|| controller_reference(self.object, &self.gvk));
+        let mut metadata = json!({"ownerReferences": owner_references(pod, |other| Some(&other.uid) != uid, own)});
+        if let Some(name) = self.finalizer {
+            metadata["finalizers"] = finalizers(&pod.metadata().finalizers, name, owned);
+        }
+        patch(pod, None, json!({"metadata": metadata}))
+    }
+
+    /// A pod from the template. The controller draws the name, so that the Event can name the pod.
+    pub(crate) fn new_pod(&self, generate_name: &str, rng: &mut Rng) -> (ObjectKey, Value) {
+        let namespace = &self.object.key().namespace;
+        let prefix: String = generate_name.chars().take(PREFIX_MAX).collect();
+        let name = format!("{prefix}{}", rng.name_suffix(5));
+        let template = &self.value["spec"]["template"];
+        let mut metadata = json!({
+            "generateName": generate_name,
+            "name": name,
+            "namespace": &**namespace,
+            "ownerReferences": [controller_reference(self.object, &self.gvk)],
+        });
+        for field in ["labels", "annotations", "finalizers"] {
+            if !template["metadata"][field].is_null() {
+                metadata[field] = template["metadata"][field].clone();
+            }
+        }
+        if let Some(name) = self.finalizer {
+            metadata["finalizers"] = finalizers(&coracle_api::Metadata::of(template).finalizers, name, true);
+        }
+        let pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": template["spec"]});
+        (ObjectKey::new(PODS, namespace, &name), pod)
+    }
+
+    /// An Event about it.
+    pub(crate) fn event(&self, event_type: EventType, reason: &str, message: String) -> Action {
+        Action::Event(EventRecord::new(
+            self.object.key(),
+            self.object.metadata().uid.as_ref(),
+            event_type,
+            reason,
+            message,
+        ))
+    }
+}
+
+/// The pods that a controller creates and deletes for one workload, remembered between reconciles.
+#[derive(Debug, Default)]
+pub(crate) struct Batches {
+    /// How many pods the last batch could create.
+    size: usize,
+    created: BTreeSet<ObjectKey>,
+    deleted: BTreeSet<ObjectKey>,
+    /// The last refusal: `FailedCreate` or `FailedDelete`, and a message.
+    pub(crate) failure: Option<(&'static str, String)>,
+    /// Whether the refusal still needs an Event.
+    failure_is_news: bool,
+}
+
+impl Batches {
+    /// Creates as many of these pods as the slow start allows.
+    pub(crate) fn create(&mut self, pods: impl Iterator<Item = (ObjectKey, Value)>, actions: &mut Vec<Action>) {
+        self.size = (self.size * 2).clamp(1, BATCH_MAX);
+        for (key, object) in pods.take(self.size) {
+            self.created.insert(key.clone());
+            actions.push(Action::Create { key, object });
+        }
+        // After a refusal the size is 1, so a larger batch shows that a creation has succeeded since.
+        if self.size > 1 {
+            self.failure = None;
+        }
+    }
+
+    /// Deletes the first batch of these pods.
+    pub(crate) fn delete(&mut self, pods: &[PodEntry], actions: &mut Vec<Action>) {
+        for entry in pods.iter().take(BATCH_MAX) {
+            self.deleted.insert(entry.object.key().clone());
+            actions.push(delete(&entry.object, None));
+        }
+    }
+
+    /// The next batch has one pod.
+    pub(crate) fn start_over(&mut self) {
+        self.size = 0;
+    }
+
+    /// Notes the creations and deletions that the API server refused.
+    pub(crate) fn refused(&mut self, failures: &[Failure]) {
+        for failure in failures.iter().filter(|failure| failure.target.resource == PODS) {
+            let (reason, what) = match failure.verb {
+                Verb::Create => ("FailedCreate", "creating"),
+                Verb::Delete => ("FailedDelete", "deleting"),
+                _ => continue,
+            };
+            self.created.remove(&failure.target);
+            self.deleted.remove(&failure.target);
+            self.start_over();
+            self.failure = Some((reason, format!("Error {what}: {}", failure.status.message)));
+            self.failure_is_news = true;
+        }
+    }
+
+    /// Records the Events of the last batch.
+    pub(crate) fn report(&mut self, view: &View, workload: &Workload<'_>, actions: &mut Vec<Action>) {
+        for pod in std::mem::take(&mut self.created) {
+            if view.object(&pod).is_some() {
+                actions.push(workload.event(
+                    EventType::Normal,
+                    "SuccessfulCreate",
+                    format!("Created pod: {}", pod.name),
+                ));
+            }
+        }
+        for pod in std::mem::take(&mut self.deleted) {
+            actions.push(workload.event(EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {}", pod.name)));
+        }
+        if let Some((reason, message)) = self.failure.as_ref().filter(|_| self.failure_is_news) {
+            actions.push(workload.event(EventType::Warning, reason, message.clone()));
+            self.failure_is_news = false;
+        }
+    }
+}
