@@ -7,6 +7,7 @@ mod crashes;
 mod deletion;
 mod determinism;
 mod guests;
+mod jobs;
 mod members;
 mod members_swarm;
 mod mutations;

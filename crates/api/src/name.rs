@@ -51,6 +51,19 @@ const QUALIFIED: &str = "must consist of alphanumeric characters, '-', '_' or '.
     and must start and end with an alphanumeric character";
 const QUALIFIED_PATTERN: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
 
+/// A subdomain, a slash and a path: the name of a controller.
+pub fn domain_prefixed_path(value: &str) -> Vec<String> {
+    match value.split_once('/') {
+        Some((domain, path)) if dns_subdomain(domain).is_empty() && !path.is_empty() => Vec::new(),
+        _ => vec![r#"must be a domain-prefixed path (such as "acme.io/foo")"#.to_owned()],
+    }
+}
+
+/// The name of a storage or device driver: a subdomain in any case.
+pub fn driver_name(value: &str) -> Vec<String> {
+    dns_subdomain(&value.to_lowercase())
+}
+
 /// A lower-case RFC 1123 subdomain.
 pub fn dns_subdomain(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 253, "characters");

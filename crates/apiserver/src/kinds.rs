@@ -3,22 +3,27 @@
 //! One file a kind. A kind's file holds its defaults, its preparation and validation, its selectable fields and its columns;
 //! nothing here reads a request's path or answers one.
 
+mod addresses;
 mod config_map;
 mod controller_revision;
+mod csi;
 mod deployment;
 mod descriptions;
+mod device;
 mod endpoint_slice;
 mod endpoints;
 mod event;
-mod generic;
+mod flow_control;
 mod ingress;
 mod ingress_class;
+mod job;
 mod lease;
 mod metrics;
 mod namespace;
 mod network_policy;
 mod node;
 pub(crate) mod pod;
+mod pod_template;
 mod priority_class;
 mod replica_set;
 mod role;
@@ -28,6 +33,8 @@ mod scale;
 mod secret;
 mod service;
 mod service_account;
+pub(crate) mod signing_request;
+mod storage_class;
 pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -51,38 +58,55 @@ macro_rules! once {
 /// A resource that has no rules of its own gets [`Rules::plain`].
 pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
     match (&*resource.group, &*resource.resource) {
-        ("", "configmaps") => once!(Rules::with(config_map::ConfigMapStrategy)),
-        ("", "endpoints") => once!(Rules::with(endpoints::EndpointsStrategy)),
-        ("", "events") => once!(Rules::with(event::EventStrategy::Core)),
-        ("events.k8s.io", "events") => once!(Rules::with(event::EventStrategy::Events)),
-        ("", "namespaces") => once!(Rules::with(namespace::NamespaceStrategy)),
-        ("", "nodes") => once!(Rules::with(node::NodeStrategy)),
-        ("", "pods") => once!(Rules::with(pod::PodStrategy)),
-        ("", "secrets") => once!(Rules::with(secret::SecretStrategy)),
-        ("", "serviceaccounts") => once!(Rules::with(service_account::ServiceAccountStrategy)),
-        ("", "services") => once!(Rules::with(service::ServiceStrategy)),
-        ("", "bindings") => once!(Rules::with(scale::BindingStrategy)),
-        ("apps", "controllerrevisions") => once!(Rules::with(controller_revision::ControllerRevisionStrategy)),
-        ("apps", "deployments") => once!(Rules::with(deployment::DeploymentStrategy)),
-        ("apps", "replicasets") => once!(Rules::with(replica_set::ReplicaSetStrategy)),
-        ("autoscaling", "scales") => once!(Rules::with(scale::ScaleStrategy)),
+        ("", "configmaps") => once!(config_map::rules()),
+        ("", "endpoints") => once!(endpoints::rules()),
+        ("", "events") => once!(event::rules(event::EventStrategy::Core)),
+        ("events.k8s.io", "events") => once!(event::rules(event::EventStrategy::Events)),
+        ("", "namespaces") => once!(namespace::rules()),
+        ("", "nodes") => once!(node::rules()),
+        ("", "pods") => once!(pod::rules()),
+        ("", "secrets") => once!(secret::rules()),
+        ("", "serviceaccounts") => once!(service_account::rules()),
+        ("", "services") => once!(service::rules()),
+        ("", "bindings") => once!(scale::binding_rules()),
+        ("apps", "controllerrevisions") => once!(controller_revision::rules()),
+        ("apps", "deployments") => once!(deployment::rules()),
+        ("apps", "replicasets") => once!(replica_set::rules()),
+        ("autoscaling", "scales") => once!(scale::rules()),
         ("coordination.k8s.io", "leases") => once!(lease::rules()),
-        ("discovery.k8s.io", "endpointslices") => once!(Rules::with(endpoint_slice::EndpointSliceStrategy)),
-        ("metrics.k8s.io", "nodes") => once!(Rules::with(metrics::NodeMetricsStrategy)),
-        ("metrics.k8s.io", "pods") => once!(Rules::with(metrics::PodMetricsStrategy)),
-        ("networking.k8s.io", "ingressclasses") => once!(Rules::with(ingress_class::IngressClassStrategy)),
-        ("networking.k8s.io", "ingresses") => once!(Rules::with(ingress::IngressStrategy)),
-        ("networking.k8s.io", "networkpolicies") => once!(Rules::with(network_policy::NetworkPolicyStrategy)),
-        ("node.k8s.io", "runtimeclasses") => once!(Rules::with(runtime_class::RuntimeClassStrategy)),
+        ("discovery.k8s.io", "endpointslices") => once!(endpoint_slice::rules()),
+        ("metrics.k8s.io", "nodes") => once!(metrics::node_rules()),
+        ("metrics.k8s.io", "pods") => once!(metrics::pod_rules()),
+        ("networking.k8s.io", "ingressclasses") => once!(ingress_class::rules()),
+        ("networking.k8s.io", "ingresses") => once!(ingress::rules()),
+        ("networking.k8s.io", "networkpolicies") => once!(network_policy::rules()),
+        ("node.k8s.io", "runtimeclasses") => once!(runtime_class::rules()),
         ("rbac.authorization.k8s.io", "clusterrolebindings") => {
-            once!(Rules::with(role_binding::RoleBindingStrategy::ClusterRoleBinding))
+            once!(role_binding::rules(role_binding::RoleBindingStrategy::ClusterRoleBinding))
         }
-        ("rbac.authorization.k8s.io", "clusterroles") => once!(Rules::with(role::RoleStrategy::ClusterRole)),
+        ("rbac.authorization.k8s.io", "clusterroles") => once!(role::rules(role::RoleStrategy::ClusterRole)),
         ("rbac.authorization.k8s.io", "rolebindings") => {
-            once!(Rules::with(role_binding::RoleBindingStrategy::RoleBinding))
+            once!(role_binding::rules(role_binding::RoleBindingStrategy::RoleBinding))
         }
-        ("rbac.authorization.k8s.io", "roles") => once!(Rules::with(role::RoleStrategy::Role)),
-        ("scheduling.k8s.io", "priorityclasses") => once!(Rules::with(priority_class::PriorityClassStrategy)),
+        ("rbac.authorization.k8s.io", "roles") => once!(role::rules(role::RoleStrategy::Role)),
+        ("scheduling.k8s.io", "priorityclasses") => once!(priority_class::rules()),
+        ("batch", "jobs") => once!(job::rules()),
+        ("", "podtemplates") => once!(pod_template::rules()),
+        ("networking.k8s.io", "ipaddresses") => once!(addresses::ip_address()),
+        ("networking.k8s.io", "servicecidrs") => once!(addresses::service_cidr()),
+        ("flowcontrol.apiserver.k8s.io", "flowschemas") => once!(flow_control::flow_schema()),
+        ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => once!(flow_control::priority_level()),
+        ("storage.k8s.io", "csidrivers") => once!(csi::driver()),
+        ("storage.k8s.io", "csinodes") => once!(csi::node()),
+        ("storage.k8s.io", "csistoragecapacities") => once!(csi::storage_capacity()),
+        ("storage.k8s.io", "volumeattachments") => once!(csi::volume_attachment()),
+        ("storage.k8s.io", "storageclasses") => once!(storage_class::rules()),
+        ("storage.k8s.io", "volumeattributesclasses") => once!(storage_class::volume_attributes_class()),
+        ("certificates.k8s.io", "certificatesigningrequests") => once!(signing_request::rules()),
+        ("resource.k8s.io", "deviceclasses") => once!(device::class()),
+        ("resource.k8s.io", "resourceclaims") => once!(device::claim::rules()),
+        ("resource.k8s.io", "resourceclaimtemplates") => once!(device::claim::template()),
+        ("resource.k8s.io", "resourceslices") => once!(device::slice::rules()),
         _ => once!(Rules::plain()),
     }
 }

@@ -18,7 +18,6 @@ mod discovery;
 mod error;
 mod external_ips;
 mod health;
-mod kind_rules;
 pub mod kinds;
 mod machine;
 mod managed_fields;
@@ -48,10 +47,11 @@ pub mod rbac {
 
 pub use answer::Listing;
 pub use callout::Callout;
+pub use kinds::signing_request::request_der;
 pub use machine::{LogOptions, Next, Proposed, RequestMachine, Resume, SessionStreams, TunnelSpec};
 pub use metrics::{ContainerRates, NodeUsage, Rates};
 pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
-pub use options::ServerOptions;
+pub use options::{ServerOptions, X509Parser};
 pub use watcher::{WatchPoll, Watcher};
 pub use webhook::{ClientConfig, Endpoint, WebhookCall, WebhookOutcome, WebhookScript};

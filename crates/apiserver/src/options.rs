@@ -25,6 +25,8 @@ pub struct ServerOptions {
     pub max_body: usize,
     /// The cluster CA's certificate, PEM: what `kube-root-ca.crt` holds.
     pub ca_certificate: String,
+    /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a CertificateSigningRequest.
+    pub x509: Option<X509Parser>,
     /// The public keys of the cluster's ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
     /// The address that clients reach the server by, as `host:port`, for discovery.
@@ -33,6 +35,15 @@ pub struct ServerOptions {
     pub authorizer: Arc<Authorizer>,
     /// The OpenAPI documents, and where their descriptions come from.
     pub openapi: Arc<OpenApi>,
+}
+
+/// Pure functions over DER. The driver supplies them, because the library behind them links a source of randomness.
+#[derive(Clone, Copy, Debug)]
+pub struct X509Parser {
+    /// Verifies the signature of a certificate request, and returns whether its subject names this organization.
+    pub request_names: fn(&[u8], &str) -> Result<bool, String>,
+    /// Checks that the bytes are a certificate.
+    pub check_certificate: fn(&[u8]) -> Result<(), String>,
 }
 
 impl Default for ServerOptions {
@@ -46,6 +57,7 @@ impl Default for ServerOptions {
             node_ports: (30_000, 32_767),
             max_body: 3 << 20,
             ca_certificate: String::new(),
+            x509: None,
             token_keys: r#"{"keys":[]}"#.into(),
             advertise: "127.0.0.1:6443".into(),
             authorizer: Arc::default(),

@@ -16,7 +16,7 @@ use serde_json::Value;
 use self::checks::Pod;
 use self::policy::{Bar, Level, Policy};
 use crate::context::Context;
-use crate::{error, kind_rules};
+use crate::error;
 
 /// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or after a second; here the request
 /// holds its thread meanwhile, for some 20 microseconds a pod.
@@ -40,7 +40,7 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     if context.is_core("namespaces") {
         return if subresource.is_empty() { admit_namespace(context, object, old) } else { Ok(()) };
     }
-    let Some(template) = kind_rules::pod_template(context.resource, object) else { return Ok(()) };
+    let Some(template) = context.strategy.pod_template.and_then(|at| object.pointer(at)) else { return Ok(()) };
     let is_pod = context.is_core("pods");
     let is_ignored = if is_pod { IGNORED.contains(&subresource) } else { !subresource.is_empty() };
     if is_ignored {

@@ -12,10 +12,7 @@ use crate::request::path::{self, ResourcePath, Target};
 use crate::request::{Verb, method_word};
 use crate::rules::Rules;
 use crate::webhook::Calls;
-use crate::{
-    Heartbeats, ServerOptions, discovery, health, kind_rules, kinds, metrics, openapi, openid, review, subresource,
-    verb,
-};
+use crate::{Heartbeats, ServerOptions, discovery, health, kinds, metrics, openapi, openid, review, subresource, verb};
 
 /// What a run of a request may look at.
 #[derive(Debug)]
@@ -141,7 +138,6 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     if !served || !verb.fits(&path) {
         return Err(Status::method_not_allowed());
     }
-    run.warnings.extend(kind_rules::deprecation(resource).map(str::to_owned));
     let shown = match verb {
         Verb::List | Verb::DeleteCollection => Shown::List,
         _ if matches!(path.subresource.as_str(), "binding" | "eviction" | "token") => Shown::Plain,
@@ -151,6 +147,7 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     let encoding =
         if subresource::is_stream(&path.subresource) { Encoding::JSON } else { negotiate(run.request, shown)? };
     let strategy: &Rules = kinds::rules_of(&resource.published());
+    run.warnings.extend(strategy.deprecation.as_deref().map(str::to_owned));
     let routed = Routed { registry: run.registry.clone(), strategy, path, encoding };
     let mut context = routed.context(run);
     let step = if routed.path.subresource.is_empty() {

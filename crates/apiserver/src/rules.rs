@@ -16,9 +16,11 @@ use serde_json::Value;
 
 pub use self::check::{Check, FieldRule, check, field, one_of};
 pub use self::column::{Cell, Column, Row};
+use crate::kinds::pod::default_template;
+use crate::kinds::table;
 use crate::kinds::value::{restore, set};
 use crate::strategy::{Strategy, StrategyContext};
-use crate::validation::field::{Causes, FieldPath};
+use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::NameRule;
 
@@ -92,6 +94,14 @@ pub struct Rules {
     pub generation: Generation,
     /// Whether a PUT without `metadata.resourceVersion` overwrites the object; otherwise the server refuses it.
     pub unconditional_update: bool,
+    /// Whether DELETE answers with the object even when it is gone; otherwise with a `Status`.
+    pub returns_deleted: bool,
+    /// Whether dependents stay when a deletion names no propagation policy.
+    pub orphans_by_default: bool,
+    /// The JSON pointer of the pod template, for its defaults and for Pod Security. It is empty for a pod itself.
+    pub pod_template: Option<&'static str>,
+    /// The warning that every answer about a deprecated kind carries.
+    pub deprecation: Option<Text>,
     /// The `status` of a new object (null for none), if only subresources may write it. `/status` then leaves `spec` alone.
     pub initial_status: Option<Value>,
     /// Defaults, applied in this order on every write.
@@ -102,6 +112,8 @@ pub struct Rules {
     pub status_fields: Vec<FieldRule>,
     /// The selectable fields beyond `metadata.name` and `metadata.namespace`.
     pub selectable: Vec<Selectable>,
+    /// The message about a field selector on any other field, for which `{}` stands.
+    pub not_selectable: &'static str,
     /// The columns of a Table.
     pub columns: Vec<Column>,
     /// The fields that the cells read: a Table of many objects decodes no others.
@@ -128,17 +140,22 @@ impl Rules {
 
     fn with_boxed(strategy: Box<dyn Strategy>) -> Self {
         Self {
-            name_rule: strategy.name_rule(),
-            finalizers: strategy.finalizers(),
+            name_rule: NameRule::Subdomain,
+            finalizers: Finalizers::Qualified,
             generation: Generation::None,
-            unconditional_update: strategy.allows_unconditional_update(),
+            unconditional_update: true,
+            returns_deleted: false,
+            orphans_by_default: false,
+            pod_template: None,
+            deprecation: None,
             initial_status: None,
             defaults: Vec::new(),
             fields: Vec::new(),
             status_fields: Vec::new(),
-            selectable: strategy.selectable_fields().iter().map(|name| selectable(*name)).collect(),
-            columns: strategy.columns().to_vec(),
-            row_fields: strategy.row_fields(),
+            selectable: Vec::new(),
+            not_selectable: "field label not supported: {}",
+            columns: vec![table::NAME, table::CREATED_AT],
+            row_fields: Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]),
             strategy,
         }
     }
@@ -147,6 +164,9 @@ impl Rules {
     pub fn default(&self, object: &mut Value) {
         for default in &self.defaults {
             path::fill(object, &default.path, default);
+        }
+        if let Some(template) = self.pod_template.filter(|at| !at.is_empty()).and_then(|at| object.pointer_mut(at)) {
+            default_template(template);
         }
         self.strategy.default(object);
     }
@@ -209,14 +229,14 @@ impl Rules {
 
     /// Whether a new object gets a `metadata.generation`.
     pub fn has_generation(&self) -> bool {
-        !matches!(self.generation, Generation::None) || self.strategy.has_generation()
+        !matches!(self.generation, Generation::None)
     }
 
     /// Whether the change from `old` to `new` raises `metadata.generation`.
     pub fn generation_changed(&self, new: &Value, old: &Value) -> bool {
         match self.generation {
-            Generation::None => self.strategy.generation_changed(new, old),
-            Generation::Of(paths) => paths.iter().any(|at| path::value(new, at) != path::value(old, at)),
+            Generation::None => false,
+            Generation::Of(paths) => paths.iter().any(|at| !same(path::value(new, at), path::value(old, at))),
             Generation::Content => {
                 let mut names = [new, old].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
                 names.any(|name| name != "metadata" && new.get(name) != old.get(name))

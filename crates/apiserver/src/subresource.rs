@@ -1,7 +1,7 @@
 //! Subresources: parts of an object, and actions on it.
 
 pub(crate) mod binding;
-mod eviction;
+pub(crate) mod eviction;
 mod log;
 pub(crate) mod scale;
 mod token;
@@ -45,9 +45,9 @@ fn is_absent(resource: &Resource, name: &str) -> bool {
 pub(crate) fn run(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
     let subresource = context.path.subresource.as_str();
     match (subresource, verb) {
-        ("status" | "ephemeralcontainers", Verb::Get) => get::get(context),
-        ("status" | "finalize" | "ephemeralcontainers", Verb::Update) => update::update(context),
-        ("status" | "ephemeralcontainers", Verb::Patch) => patch::patch(context),
+        ("status" | "ephemeralcontainers" | "approval", Verb::Get) => get::get(context),
+        ("status" | "finalize" | "ephemeralcontainers" | "approval", Verb::Update) => update::update(context),
+        ("status" | "ephemeralcontainers" | "approval", Verb::Patch) => patch::patch(context),
         ("scale", Verb::Get) => scale::get(context),
         ("scale", Verb::Update) => scale::update(context),
         ("scale", Verb::Patch) => scale::patch(context),

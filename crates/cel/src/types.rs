@@ -101,6 +101,8 @@ impl Type {
     pub const INT: Self = Self::new(Kind::Int);
     /// `string`.
     pub const STRING: Self = Self::new(Kind::String);
+    /// `kubernetes.Quantity`.
+    pub const QUANTITY: Self = Self::new(Kind::Opaque(QUANTITY));
     pub(crate) const ERROR: Self = Self::new(Kind::Error);
     /// The type of a value without a schema.
     pub(crate) const UNTYPED: &'static Self = &Self::DYN;

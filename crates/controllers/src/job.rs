@@ -196,7 +196,7 @@ fn write_status(
             event = Some(job.event(EventType::Normal, "Completed", "Job completed".into()));
         } else if tally.is_settled {
             set("Failed", "True", reason, message);
-            event = Some(job.event(EventType::Warning, reason, message.clone()));
+            event = Some(job.event(EventType::Warning, verdict::event_reason(reason), message.clone()));
         }
     } else if suspended != was_suspended {
         let (value, reason, message) =

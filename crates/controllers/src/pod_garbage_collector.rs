@@ -10,7 +10,7 @@ use coracle_base::{Instant, Timestamp};
 use coracle_store::View;
 use serde_json::json;
 
-use crate::object::{list, patch_status, set_condition, value_of};
+use crate::object::{list, patch, patch_status, set_condition, value_of};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Outcome, Watch};
 

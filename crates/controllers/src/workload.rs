@@ -113,7 +113,7 @@ impl Workload<'_> {
     }
 
     /// An Event about it.
-    pub(crate) fn event(&self, event_type: EventType, reason: &str, message: String) -> Action {
+    pub(crate) fn event(&self, event_type: EventType, reason: &'static str, message: String) -> Action {
         Action::Event(EventRecord::new(
             self.object.key(),
             self.object.metadata().uid.as_ref(),

@@ -74,6 +74,7 @@ mod registries;
 mod restart;
 mod seat;
 mod settings;
+mod signer;
 mod start;
 mod tls;
 mod tokens;

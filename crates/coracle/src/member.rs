@@ -168,6 +168,7 @@ impl Site {
     fn server_options(&self, address: Option<SocketAddr>) -> ServerOptions {
         ServerOptions {
             ca_certificate: self.identity.authority.certificate.clone(),
+            x509: Some(crate::signer::PARSER),
             token_keys: self.identity.token_key.public_set().to_string(),
             advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
             openapi: Arc::new(self.settings.descriptions.map_or_else(OpenApi::default, OpenApi::described_by)),

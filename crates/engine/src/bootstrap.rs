@@ -6,7 +6,7 @@ mod roles;
 use std::net::Ipv4Addr;
 
 use coracle_api::resources::{
-    ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, RUNTIME_CLASSES, SERVICES,
+    ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, RUNTIME_CLASSES, SERVICE_CIDRS, SERVICES,
 };
 use coracle_api::{GroupResource, ObjectKey};
 use coracle_apiserver::ServerOptions;
@@ -63,6 +63,11 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
         "spec": {"controller": "coracle.dev/ingress"},
     });
     add(INGRESS_CLASSES, "", class);
+    let range = json!({
+        "kind": "ServiceCIDR", "apiVersion": "networking.k8s.io/v1", "metadata": {"name": "kubernetes"},
+        "spec": {"cidrs": [format!("{}/{}", options.service_network, options.service_prefix)]},
+    });
+    add(SERVICE_CIDRS, "", range);
     let first = Ipv4Addr::from(u32::from(options.service_network) + 1);
     add(
         SERVICES,

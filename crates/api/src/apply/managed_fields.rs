@@ -346,7 +346,7 @@ pub(super) fn compare_owned(
 pub(super) fn reset_fields(subresource: &str, status_subresource: bool) -> Option<&'static FieldSet> {
     match subresource {
         "" if status_subresource => Some(&RESET_BY_MAIN),
-        "status" => Some(&RESET_BY_STATUS),
+        "status" | "approval" => Some(&RESET_BY_STATUS),
         _ => None,
     }
 }

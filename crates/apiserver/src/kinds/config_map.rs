@@ -1,12 +1,12 @@
 //! ConfigMaps.
 
 use coracle_api::Cause;
-use coracle_base::Now;
 use serde_json::Value;
 
 use super::value::entries;
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::{Cell, Column, Rules};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::name::config_key;
 
@@ -15,11 +15,19 @@ pub(crate) const DATA_MAX: usize = 1 << 20;
 /// Why nothing of an immutable ConfigMap or Secret may change.
 pub(crate) const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
-/// The strategy of ConfigMaps.
 #[derive(Debug)]
-pub(crate) struct ConfigMapStrategy;
+struct ConfigMapStrategy;
 
-const COLUMNS: &[Column] = &[table::NAME, table::column("Data", "string", descriptions::CONFIG_DATA), table::AGE];
+const COLUMNS: &[Column] = &[
+    table::NAME,
+    table::column("Data", "string", descriptions::CONFIG_DATA)
+        .showing(Cell::Computed(|map, _| (entries(map, "data").count() + entries(map, "binaryData").count()).into())),
+    table::AGE,
+];
+
+pub(super) fn rules() -> Rules {
+    Rules { columns: COLUMNS.to_vec(), ..Rules::with(ConfigMapStrategy) }
+}
 
 impl Strategy for ConfigMapStrategy {
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
@@ -45,15 +53,6 @@ impl Strategy for ConfigMapStrategy {
             causes.too_long(&FieldPath::default().key(""), DATA_MAX);
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let keys = entries(object, "data").count() + entries(object, "binaryData").count();
-        table::row([table::name(object), keys.into(), table::age(object, now)])
     }
 }
 
@@ -88,11 +87,11 @@ mod tests {
     #[test]
     fn keys_and_sizes_are_checked() {
         let object = json!({"data": {"a b": "", "x": ""}, "binaryData": {"x": "eHg="}});
-        let wrong = texts(ConfigMapStrategy.validate(&object, None, ""));
+        let wrong = texts(rules().validate(&object, None, ""));
         assert!(wrong[0].starts_with("data[a b]: Invalid value: \"a b\": a valid config key must consist of"));
         assert_eq!(wrong[1], "data[x]: Invalid value: \"x\": duplicate of key present in binaryData");
         let large = json!({"data": {"x": "x".repeat(DATA_MAX + 1)}});
-        let wrong = texts(ConfigMapStrategy.validate(&large, None, ""));
+        let wrong = texts(rules().validate(&large, None, ""));
         assert_eq!(wrong, ["[]: Too long: may not be more than 1048576 bytes"]);
     }
 
@@ -101,18 +100,18 @@ mod tests {
         let old = json!({"immutable": true, "data": {"a": "1"}});
         let new = json!({"data": {"a": "2"}});
         assert_eq!(
-            texts(ConfigMapStrategy.validate(&new, Some(&old), "")),
+            texts(rules().validate(&new, Some(&old), "")),
             [
                 "immutable: Forbidden: field is immutable when `immutable` is set",
                 "data: Forbidden: field is immutable when `immutable` is set",
             ]
         );
-        assert!(ConfigMapStrategy.validate(&old, Some(&old), "").is_empty());
+        assert!(rules().validate(&old, Some(&old), "").is_empty());
     }
 
     #[test]
     fn the_row_counts_the_keys() {
         let object = json!({"metadata": {"name": "c"}, "data": {"a": "1"}, "binaryData": {"b": ""}});
-        assert_eq!(cells(&ConfigMapStrategy, &object), json!(["c", 2, "<unknown>"]));
+        assert_eq!(cells(&rules(), &object), json!(["c", 2, "<unknown>"]));
     }
 }

@@ -1,16 +1,17 @@
 //! ControllerRevisions: what a controller keeps of an earlier template.
 
-use coracle_api::{Cause, GroupVersion, Metadata};
+use coracle_api::{GroupVersion, Metadata};
 use coracle_base::Now;
 use serde_json::Value;
 
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::Check::{Code, Immutable, Nonnegative, OnCreate, RequiredBecause};
+use crate::rules::{Column, Row, Rules, field};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 
-/// The strategy of ControllerRevisions.
 #[derive(Debug)]
-pub(crate) struct ControllerRevisionStrategy;
+struct ControllerRevisionStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
@@ -19,25 +20,27 @@ const COLUMNS: &[Column] = &[
     table::AGE,
 ];
 
+fn check_data(data: &Value, path: &FieldPath, causes: &mut Causes) {
+    if !data.is_object() {
+        causes.required(path, "data must be a valid JSON object");
+    }
+}
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        fields: vec![
+            field("revision", [Nonnegative]),
+            field(
+                "data",
+                [Immutable, OnCreate(vec![field("", [RequiredBecause("data is mandatory"), Code(check_data)])])],
+            ),
+        ],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(ControllerRevisionStrategy)
+    }
+}
+
 impl Strategy for ControllerRevisionStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
-        let data = FieldPath::new("data");
-        causes.nonnegative(&FieldPath::new("revision"), &object["revision"]);
-        if let Some(old) = old {
-            causes.immutable(&data, &object["data"], &old["data"]);
-        } else if object["data"].is_null() {
-            causes.required(&data, "data is mandatory");
-        } else if !object["data"].is_object() {
-            causes.required(&data, "data must be a valid JSON object");
-        }
-        causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
     fn row(&self, object: &Value, now: Now) -> Row {
         let metadata = Metadata::of(object);
         let controller = metadata.controller().map_or_else(
@@ -62,7 +65,7 @@ mod tests {
 
     #[test]
     fn the_data_is_an_object_for_ever() {
-        let check = |object: Value, old: Option<&Value>| texts(ControllerRevisionStrategy.validate(&object, old, ""));
+        let check = |object: Value, old: Option<&Value>| texts(rules().validate(&object, old, ""));
         assert_eq!(check(json!({}), None), ["data: Required value: data is mandatory"]);
         assert_eq!(check(json!({"data": 1}), None), ["data: Required value: data must be a valid JSON object"]);
         let old = json!({"data": {"a": 1}});
@@ -74,7 +77,7 @@ mod tests {
     fn the_row_names_the_controller() {
         let object = json!({"metadata": {"name": "r", "ownerReferences": [
             {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "u", "controller": true}]}, "revision": 2});
-        let row = cells(&ControllerRevisionStrategy, &object);
+        let row = cells(&rules(), &object);
         assert_eq!(row, json!(["r", "statefulset.apps/db", 2, "<unknown>"]));
     }
 }

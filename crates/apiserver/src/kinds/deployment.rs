@@ -1,125 +1,101 @@
 //! Deployments.
 
-use coracle_api::{Cause, Status};
-use coracle_base::Now;
+use coracle_api::Status;
 use serde_json::{Value, json};
 
-use super::pod::{default_template, warnings};
-use super::value::{default, default_zero, object_mut, restore, set, text};
+use super::pod::warnings;
+use super::value::{object_mut, restore, text};
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
-use crate::validation::field::{Causes, FieldPath, same};
+use crate::rules::Check::{Change, Code, ImmutableAs, Nonnegative};
+use crate::rules::{Cell, Column, Generation, Rules, default, default_zero, field};
+use crate::strategy::{Strategy, StrategyContext};
+use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
 use crate::validation::label::{LABEL_SELECTOR, check_selector, is_empty_selector};
 use crate::validation::pod_spec::check_template;
 
-/// The strategy of Deployments.
 #[derive(Debug)]
-pub(crate) struct DeploymentStrategy;
+struct DeploymentStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Ready", "string", "Number of the pod with ready state"),
-    table::column("Up-to-date", "string", descriptions::UP_TO_DATE),
-    table::column("Available", "string", descriptions::AVAILABLE),
+    table::column("Ready", "string", "Number of the pod with ready state")
+        .showing(Cell::Computed(|object, _| ready(object))),
+    table::column("Up-to-date", "string", descriptions::UP_TO_DATE)
+        .showing(Cell::Computed(|object, _| table::number(&object["status"]["updatedReplicas"]))),
+    table::column("Available", "string", descriptions::AVAILABLE)
+        .showing(Cell::Computed(|object, _| table::number(&object["status"]["availableReplicas"]))),
     table::AGE,
-    table::wide("Containers", "Names of each container in the template."),
-    table::wide("Images", "Images referenced by each container in the template."),
-    table::wide("Selector", descriptions::DEPLOYMENT_SELECTOR),
+    table::CONTAINERS,
+    table::IMAGES,
+    table::wide("Selector", descriptions::DEPLOYMENT_SELECTOR).showing(table::SELECTOR),
 ];
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::Of(&["spec", "metadata.annotations"]),
+        initial_status: Some(json!({})),
+        pod_template: Some("/spec/template"),
+        defaults: vec![
+            default("spec", json!({})),
+            default("spec.replicas", 1),
+            default("spec.template", json!({})),
+            default("status", json!({})),
+            default("spec.revisionHistoryLimit", 10),
+            default("spec.progressDeadlineSeconds", 600),
+            default("spec.strategy", json!({})),
+            default_zero("spec.strategy.type", "RollingUpdate"),
+        ],
+        fields: vec![
+            field("spec.replicas", [Nonnegative]),
+            field("spec", [Code(check_selector_and_template)]),
+            field("spec.strategy", [Code(check_strategy)]),
+            field("spec.minReadySeconds", [Nonnegative]),
+            field("spec.revisionHistoryLimit", [Nonnegative]),
+            field("spec.progressDeadlineSeconds", [Nonnegative]),
+            field("spec", [Code(check_deadline)]),
+            field("spec.selector", [ImmutableAs(LABEL_SELECTOR)]),
+        ],
+        status_fields: vec![field("status", [Code(check_status), Change(check_collisions)])],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(DeploymentStrategy)
+    }
+}
 
 impl Strategy for DeploymentStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = object_mut(object, "spec") else { return };
-        default(spec, "replicas", 1);
-        default(spec, "revisionHistoryLimit", 10);
-        default(spec, "progressDeadlineSeconds", 600);
-        if let Some(strategy) = object_mut(spec, "strategy") {
-            default_zero(strategy, "type", "RollingUpdate");
-            if text(strategy, "type") == "RollingUpdate"
-                && let Some(rolling) = object_mut(strategy, "rollingUpdate")
-            {
-                default(rolling, "maxUnavailable", "25%");
-                default(rolling, "maxSurge", "25%");
+        if let Some(strategy) =
+            object.pointer_mut("/spec/strategy").filter(|strategy| strategy["type"] == "RollingUpdate")
+            && let Some(rolling) = object_mut(strategy, "rollingUpdate")
+        {
+            for name in ["maxUnavailable", "maxSurge"] {
+                super::value::default(rolling, name, "25%");
             }
         }
-        if let Some(template) = object_mut(spec, "template") {
-            default_template(template);
-        }
-        object_mut(object, "status");
-    }
-
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        set(object, "status", json!({}));
-        Ok(())
     }
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if context.subresource == "status" {
-            restore(object, old, "spec");
             restore(&mut object["metadata"], &old["metadata"], "labels");
-        } else {
-            restore(object, old, "status");
         }
         Ok(())
-    }
-
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn generation_changed(&self, new: &Value, old: &Value) -> bool {
-        new["spec"] != old["spec"] || !same(&new["metadata"]["annotations"], &old["metadata"]["annotations"])
-    }
-
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
-        if subresource == "status" {
-            check_status(object, old, &mut causes);
-            return causes.into_vec();
-        }
-        let (spec, path) = (&object["spec"], FieldPath::new("spec"));
-        causes.nonnegative(&path.child("replicas"), &spec["replicas"]);
-        check_selector_and_template(spec, &path, &mut causes);
-        check_strategy(&spec["strategy"], &path.child("strategy"), &mut causes);
-        for field in ["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"] {
-            causes.nonnegative(&path.child(field), &spec[field]);
-        }
-        if let Some(deadline) = spec["progressDeadlineSeconds"].as_i64()
-            && deadline <= spec["minReadySeconds"].as_i64().unwrap_or(0)
-        {
-            causes.invalid(&path.child("progressDeadlineSeconds"), deadline, "must be greater than minReadySeconds");
-        }
-        if let Some(old) = old {
-            let at = path.child("selector");
-            causes.immutable_as(&at, LABEL_SELECTOR, &spec["selector"], &old["spec"]["selector"]);
-        }
-        causes.into_vec()
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
         warnings::of_owner(object, old, subresource)
     }
+}
 
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
+fn ready(object: &Value) -> Value {
+    format!("{}/{}", table::number(&object["status"]["readyReplicas"]), table::number(&object["spec"]["replicas"]))
+        .into()
+}
 
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let (spec, status) = (&object["spec"], &object["status"]);
-        let count = |value: &Value| value.as_i64().unwrap_or(0);
-        let ready = format!("{}/{}", count(&status["readyReplicas"]), count(&spec["replicas"]));
-        let [containers, images] = table::containers(&spec["template"]["spec"]);
-        table::row([
-            table::name(object),
-            ready.into(),
-            table::number(&status["updatedReplicas"]),
-            table::number(&status["availableReplicas"]),
-            table::age(object, now),
-            containers,
-            images,
-            table::selector(&spec["selector"]).into(),
-        ])
+fn check_deadline(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    if let Some(deadline) = spec["progressDeadlineSeconds"].as_i64()
+        && deadline <= spec["minReadySeconds"].as_i64().unwrap_or(0)
+    {
+        causes.invalid(&path.child("progressDeadlineSeconds"), deadline, "must be greater than minReadySeconds");
     }
 }
 
@@ -207,8 +183,7 @@ fn amount(value: &Value) -> i64 {
     value.as_i64().unwrap_or_else(|| percent(value).map_or(0, |percent| percent as i64))
 }
 
-fn check_status(object: &Value, old: Option<&Value>, causes: &mut Causes) {
-    let (status, path) = (&object["status"], FieldPath::new("status"));
+fn check_status(status: &Value, path: &FieldPath, causes: &mut Causes) {
     let fields = [
         "observedGeneration",
         "replicas",
@@ -219,10 +194,13 @@ fn check_status(object: &Value, old: Option<&Value>, causes: &mut Causes) {
         "terminatingReplicas",
         "collisionCount",
     ];
-    check_counts(status, &path, &fields, &["updatedReplicas", "readyReplicas", "availableReplicas"], causes);
-    let collisions = |object: &Value| object["status"]["collisionCount"].as_i64().unwrap_or(0);
-    if old.is_some_and(|old| collisions(object) < collisions(old)) {
-        causes.invalid(&path.child("collisionCount"), collisions(object), "cannot be decremented");
+    check_counts(status, path, &fields, &["updatedReplicas", "readyReplicas", "availableReplicas"], causes);
+}
+
+fn check_collisions(status: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    let collisions = |status: &Value| status["collisionCount"].as_i64().unwrap_or(0);
+    if collisions(status) < collisions(old) {
+        causes.invalid(&path.child("collisionCount"), collisions(status), "cannot be decremented");
     }
 }
 
@@ -258,16 +236,16 @@ mod tests {
     fn a_new_deployment_is_the_recorded_one() {
         let mut object = deployment();
         object["status"] = json!({"replicas": 9});
-        World::new().create(&DeploymentStrategy, &mut object).unwrap();
+        World::new().create(&rules(), &mut object).unwrap();
         let recorded: Value = serde_json::from_str(
             r#"{"replicas":2,"selector":{"matchLabels":{"app":"d1"}},"template":{"metadata":{"labels":{"app":"d1"}},"spec":{"containers":[{"name":"c","image":"nginx:1","ports":[{"containerPort":80,"protocol":"TCP"}],"resources":{},"terminationMessagePath":"/dev/termination-log","terminationMessagePolicy":"File","imagePullPolicy":"IfNotPresent"}],"restartPolicy":"Always","terminationGracePeriodSeconds":30,"dnsPolicy":"ClusterFirst","securityContext":{},"schedulerName":"default-scheduler"}},"strategy":{"type":"RollingUpdate","rollingUpdate":{"maxUnavailable":"25%","maxSurge":"25%"}},"revisionHistoryLimit":10,"progressDeadlineSeconds":600}"#,
         )
         .unwrap();
         assert_eq!(object["spec"], recorded);
         assert_eq!(object["status"], json!({}));
-        assert!(DeploymentStrategy.validate(&object, None, "").is_empty());
+        assert!(rules().validate(&object, None, "").is_empty());
         let once = object.clone();
-        DeploymentStrategy.default(&mut object);
+        rules().default(&mut object);
         assert_eq!(object, once);
     }
 
@@ -275,9 +253,9 @@ mod tests {
     fn an_invalid_one_gets_the_recorded_causes() {
         let mut object = json!({"spec": {"selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "c"}}, "spec": {"containers": []}}}});
-        DeploymentStrategy.default(&mut object);
+        rules().default(&mut object);
         assert_eq!(
-            texts(DeploymentStrategy.validate(&object, None, "")),
+            texts(rules().validate(&object, None, "")),
             [
                 "spec.template.metadata.labels: Invalid value: {\"a\":\"c\"}: `selector` does not match template `labels`",
                 "spec.template.spec.containers: Required value",
@@ -290,10 +268,10 @@ mod tests {
         let (mut old, mut new) = (deployment(), deployment());
         new["spec"]["selector"]["matchLabels"]["app"] = "d2".into();
         new["spec"]["template"]["metadata"]["labels"]["app"] = "d2".into();
-        DeploymentStrategy.default(&mut old);
-        DeploymentStrategy.default(&mut new);
+        rules().default(&mut old);
+        rules().default(&mut new);
         assert_eq!(
-            texts(DeploymentStrategy.validate(&new, Some(&old), "")),
+            texts(rules().validate(&new, Some(&old), "")),
             ["spec.selector: Invalid value: {\"matchLabels\":{\"app\":\"d2\"}}: field is immutable"]
         );
     }
@@ -301,7 +279,7 @@ mod tests {
     #[test]
     fn the_rest_of_the_spec_is_checked() {
         let mut object = deployment();
-        DeploymentStrategy.default(&mut object);
+        rules().default(&mut object);
         let spec = &mut object["spec"];
         spec["replicas"] = (-1).into();
         spec["selector"] = json!({});
@@ -310,7 +288,7 @@ mod tests {
         spec["minReadySeconds"] = 5.into();
         spec["template"]["spec"]["restartPolicy"] = "Never".into();
         assert_eq!(
-            texts(DeploymentStrategy.validate(&object, None, "")),
+            texts(rules().validate(&object, None, "")),
             [
                 "spec.replicas: Invalid value: -1: must be greater than or equal to 0",
                 "spec.selector: Invalid value: {}: empty selector is invalid for deployment",
@@ -322,8 +300,8 @@ mod tests {
         let strategy = |strategy: Value| {
             let mut object = deployment();
             object["spec"]["strategy"] = strategy;
-            DeploymentStrategy.default(&mut object);
-            texts(DeploymentStrategy.validate(&object, None, ""))
+            rules().default(&mut object);
+            texts(rules().validate(&object, None, ""))
         };
         assert_eq!(
             strategy(json!({"type": "Recreate", "rollingUpdate": {}})),
@@ -348,16 +326,16 @@ mod tests {
         let old = deployment();
         let mut new = old.clone();
         new["status"] = json!({"replicas": 1});
-        assert!(!DeploymentStrategy.generation_changed(&new, &old));
+        assert!(!rules().generation_changed(&new, &old));
         new["metadata"]["annotations"] = json!({"a": "b"});
-        assert!(DeploymentStrategy.generation_changed(&new, &old));
+        assert!(rules().generation_changed(&new, &old));
     }
 
     #[test]
     fn counts_of_a_status_make_sense() {
         let object = json!({"status": {"replicas": 1, "readyReplicas": 2, "availableReplicas": 3}});
         assert_eq!(
-            texts(DeploymentStrategy.validate(&object, None, "status")),
+            texts(rules().validate(&object, None, "status")),
             [
                 "status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas",
                 "status.availableReplicas: Invalid value: 3: cannot be greater than status.replicas",
@@ -372,6 +350,6 @@ mod tests {
         object["spec"]["replicas"] = 3.into();
         object["status"]["updatedReplicas"] = 3.into();
         object["metadata"]["creationTimestamp"] = "2026-11-22T10:31:23Z".into();
-        assert_eq!(cells(&DeploymentStrategy, &object), json!(["d1", "0/3", 3, 0, "11s", "c", "nginx:1", "app=d1"]));
+        assert_eq!(cells(&rules(), &object), json!(["d1", "0/3", 3, 0, "11s", "c", "nginx:1", "app=d1"]));
     }
 }

@@ -7,16 +7,17 @@ use coracle_base::Now;
 use serde_json::Value;
 
 use super::endpoints::check_endpoint_ip;
-use super::value::{default, items, items_mut, set, text};
+use super::value::{items, items_mut, set, text};
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
-use crate::validation::field::{Causes, FieldPath, same};
+use crate::rules::Check::Required;
+use crate::rules::{Column, Generation, Row, Rules, default, field, one_of};
+use crate::strategy::{Strategy, StrategyContext};
+use crate::validation::field::{Causes, FieldPath};
 use crate::validation::ip::check_ip;
 use crate::validation::name::{dns_label, dns_subdomain, label_value, qualified_name};
 
-/// The strategy of EndpointSlices.
 #[derive(Debug)]
-pub(crate) struct EndpointSliceStrategy;
+struct EndpointSliceStrategy;
 
 const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
@@ -31,22 +32,23 @@ const COLUMNS: &[Column] = &[
     table::AGE,
 ];
 
-impl Strategy for EndpointSliceStrategy {
-    fn default(&self, object: &mut Value) {
-        for port in items_mut(object, "ports") {
-            default(port, "name", "");
-            default(port, "protocol", "TCP");
-        }
-        for list in ["endpoints", "ports"] {
-            // Kubernetes writes both lists even where there is none.
-            if object.get(list).is_none()
-                && let Some(map) = object.as_object_mut()
-            {
-                map.insert(list.into(), Value::Null);
-            }
-        }
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::Of(&["endpoints", "ports", "addressType", "metadata.labels"]),
+        // Kubernetes writes both lists even where there is none.
+        defaults: vec![
+            default("endpoints", Value::Null),
+            default("ports", Value::Null),
+            default("ports[].name", ""),
+            default("ports[].protocol", "TCP"),
+        ],
+        fields: vec![field("addressType", [Required, one_of(&ADDRESS_TYPES)])],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(EndpointSliceStrategy)
     }
+}
 
+impl Strategy for EndpointSliceStrategy {
     fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         // What is left of an earlier version.
         for endpoint in items_mut(object, "endpoints") {
@@ -60,19 +62,8 @@ impl Strategy for EndpointSliceStrategy {
         is_old.then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned()).into_iter().collect()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn generation_changed(&self, new: &Value, old: &Value) -> bool {
-        let labels = |object: &Value| object["metadata"]["labels"].clone();
-        ["endpoints", "ports", "addressType"].iter().any(|field| !same(&new[*field], &old[*field]))
-            || !same(&labels(new), &labels(old))
-    }
-
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
-        causes.one_of(&FieldPath::new("addressType"), text(object, "addressType"), &ADDRESS_TYPES);
         check_ports(items(object, "ports"), &FieldPath::new("ports"), &mut causes);
         if old.is_none_or(|old| old["endpoints"] != object["endpoints"]) {
             check_endpoints(object, &FieldPath::new("endpoints"), &mut causes);
@@ -81,10 +72,6 @@ impl Strategy for EndpointSliceStrategy {
             causes.immutable(&FieldPath::new("addressType"), &object["addressType"], &old["addressType"]);
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -192,9 +179,9 @@ mod tests {
     fn addresses_and_ports_are_checked() {
         let mut object = json!({"addressType": "IPv4", "endpoints": [{}, {"addresses": ["fd00::1"]}],
             "ports": [{"port": 1}, {"port": 2, "protocol": "X"}]});
-        EndpointSliceStrategy.default(&mut object);
+        rules().default(&mut object);
         assert_eq!(
-            texts(EndpointSliceStrategy.validate(&object, None, "")),
+            texts(rules().validate(&object, None, "")),
             [
                 "ports[1].name: Duplicate value: \"\"",
                 "ports[1].protocol: Unsupported value: \"X\": supported values: \"SCTP\", \"TCP\", \"UDP\"",
@@ -204,7 +191,7 @@ mod tests {
         );
         let other = json!({"addressType": "IPv6"});
         assert_eq!(
-            texts(EndpointSliceStrategy.validate(&json!({"addressType": "IPv4"}), Some(&other), "")),
+            texts(rules().validate(&json!({"addressType": "IPv4"}), Some(&other), "")),
             ["addressType: Invalid value: \"IPv4\": field is immutable"]
         );
     }
@@ -213,9 +200,9 @@ mod tests {
     fn the_row_shows_ports_and_addresses() {
         let object = json!({"metadata": {"name": "s"}, "addressType": "IPv4", "ports": [{"port": 80}, {"name": "x"}],
             "endpoints": [{"addresses": ["10.42.0.1"]}, {"addresses": ["10.42.0.2"]}]});
-        let row = cells(&EndpointSliceStrategy, &object);
+        let row = cells(&rules(), &object);
         assert_eq!(row, json!(["s", "IPv4", "80,x", "10.42.0.1,10.42.0.2", "<unknown>"]));
         let empty = json!({"metadata": {"name": "s"}, "addressType": "IPv4"});
-        assert_eq!(cells(&EndpointSliceStrategy, &empty)[2], "<unset>");
+        assert_eq!(cells(&rules(), &empty)[2], "<unset>");
     }
 }

@@ -6,28 +6,29 @@ use coracle_api::Cause;
 use coracle_base::Now;
 use serde_json::Value;
 
-use super::value::{default_zero, items, items_mut, text};
+use super::value::{items, text};
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::{Column, Row, Rules, default_zero};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::ip::{self, check_ip};
 use crate::validation::name::{dns_label, dns_subdomain, port_number, qualified_name};
 
-/// The strategy of Endpoints.
 #[derive(Debug)]
-pub(crate) struct EndpointsStrategy;
+struct EndpointsStrategy;
 
 const COLUMNS: &[Column] = &[table::NAME, table::column("Endpoints", "string", descriptions::ENDPOINTS), table::AGE];
 
-impl Strategy for EndpointsStrategy {
-    fn default(&self, object: &mut Value) {
-        for subset in items_mut(object, "subsets") {
-            for port in items_mut(subset, "ports") {
-                default_zero(port, "protocol", "TCP");
-            }
-        }
+pub(super) fn rules() -> Rules {
+    Rules {
+        deprecation: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice".into()),
+        defaults: vec![default_zero("subsets[].ports[].protocol", "TCP")],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(EndpointsStrategy)
     }
+}
 
+impl Strategy for EndpointsStrategy {
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
         // What was accepted once is not judged again.
@@ -37,10 +38,6 @@ impl Strategy for EndpointsStrategy {
             }
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -148,9 +145,9 @@ mod tests {
     fn subsets_are_checked_unless_they_are_as_they_were() {
         let mut object = json!({"subsets": [{}, {"addresses": [{"ip": "127.0.0.1"}, {"ip": "x"}],
             "ports": [{"port": 0}, {"name": "b", "port": 1}]}]});
-        EndpointsStrategy.default(&mut object);
+        rules().default(&mut object);
         assert_eq!(
-            texts(EndpointsStrategy.validate(&object, None, "")),
+            texts(rules().validate(&object, None, "")),
             [
                 "subsets[0]: Required value: must specify `addresses` or `notReadyAddresses`",
                 "subsets[1].addresses[0].ip: Invalid value: \"127.0.0.1\": may not be in the loopback range (127.0.0.0/8, \
@@ -162,10 +159,10 @@ mod tests {
                 "subsets[1].ports[0].port: Invalid value: 0: must be between 1 and 65535, inclusive",
             ]
         );
-        assert!(EndpointsStrategy.validate(&object, Some(&object), "").is_empty());
+        assert!(rules().validate(&object, Some(&object), "").is_empty());
         for own in ["::ffff:127.0.0.1", "::ffff:169.254.169.254", "::ffff:0.0.0.0"] {
             let object = json!({"subsets": [{"addresses": [{"ip": own}], "ports": [{"port": 80}]}]});
-            assert!(!EndpointsStrategy.validate(&object, None, "").is_empty(), "{own} leads to the machine itself");
+            assert!(!rules().validate(&object, None, "").is_empty(), "{own} leads to the machine itself");
         }
     }
 
@@ -174,7 +171,7 @@ mod tests {
         let object = json!({"metadata": {"name": "e"}, "subsets": [{"addresses": [{"ip": "10.42.0.1"}, {"ip": "10.42.0.2"}],
             "ports": [{"port": 80}, {"port": 443}]}]});
         let shown = "10.42.0.1:80,10.42.0.2:80,10.42.0.1:443 + 1 more...";
-        assert_eq!(cells(&EndpointsStrategy, &object), json!(["e", shown, "<unknown>"]));
-        assert_eq!(cells(&EndpointsStrategy, &json!({"metadata": {"name": "e"}}))[1], "<none>");
+        assert_eq!(cells(&rules(), &object), json!(["e", shown, "<unknown>"]));
+        assert_eq!(cells(&rules(), &json!({"metadata": {"name": "e"}}))[1], "<none>");
     }
 }

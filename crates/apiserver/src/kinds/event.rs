@@ -2,11 +2,12 @@
 
 use coracle_api::{Attributes, Cause};
 use coracle_base::Now;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::value::{object_mut, text};
+use super::value::text;
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::{Column, Row, Rules, default, selectable};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::{NameRule, dns_subdomain, qualified_name};
@@ -47,35 +48,27 @@ const SELECTABLE: &[&str] = &[
     "type",
 ];
 
+pub(super) fn rules(kind: EventStrategy) -> Rules {
+    Rules {
+        name_rule: if matches!(kind, EventStrategy::Core) { NameRule::PathSegment } else { NameRule::Subdomain },
+        finalizers: if matches!(kind, EventStrategy::Core) { Finalizers::Any } else { Finalizers::Qualified },
+        defaults: vec![
+            default("involvedObject", json!({})),
+            default("source", json!({})),
+            default("reportingComponent", ""),
+            default("reportingInstance", ""),
+            // Kubernetes writes an unknown time as null.
+            default("eventTime", Value::Null),
+            default("firstTimestamp", Value::Null),
+            default("lastTimestamp", Value::Null),
+        ],
+        selectable: SELECTABLE.iter().copied().map(selectable).collect(),
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(kind)
+    }
+}
+
 impl Strategy for EventStrategy {
-    fn default(&self, object: &mut Value) {
-        for field in ["involvedObject", "source"] {
-            object_mut(object, field);
-        }
-        let Some(map) = object.as_object_mut() else { return };
-        for field in ["reportingComponent", "reportingInstance"] {
-            map.entry(field).or_insert_with(|| "".into());
-        }
-        // Times that are not known are written as null.
-        for field in ["eventTime", "firstTimestamp", "lastTimestamp"] {
-            map.entry(field).or_insert(Value::Null);
-        }
-    }
-
-    fn name_rule(&self) -> NameRule {
-        match self {
-            Self::Core => NameRule::PathSegment,
-            Self::Events => NameRule::Subdomain,
-        }
-    }
-
-    fn finalizers(&self) -> Finalizers {
-        match self {
-            Self::Core => Finalizers::Any,
-            Self::Events => Finalizers::Qualified,
-        }
-    }
-
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
         let namespace = text(&object["metadata"], "namespace");
@@ -106,22 +99,8 @@ impl Strategy for EventStrategy {
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
-        let value = |field: &str| match field.split_once('.') {
-            Some((_, field)) => text(&object["involvedObject"], field),
-            None if field == "source" => {
-                table::or(text(&object["source"], "component"), text(object, "reportingComponent"))
-            }
-            None => text(object, field),
-        };
-        SELECTABLE.iter().map(|field| ((*field).to_owned(), value(field).to_owned())).collect()
-    }
-
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        SELECTABLE
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
+        let source = table::or(text(&object["source"], "component"), text(object, "reportingComponent"));
+        Attributes::from([("source".into(), source.into())])
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -252,16 +231,16 @@ mod tests {
         let event =
             |namespace: &str| json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": namespace}});
         assert_eq!(
-            texts(EventStrategy::Core.validate(&event("b"), None, "")),
+            texts(rules(EventStrategy::Core).validate(&event("b"), None, "")),
             ["involvedObject.namespace: Invalid value: \"b\": does not match event.namespace"]
         );
-        assert!(EventStrategy::Core.validate(&event("a"), None, "").is_empty());
+        assert!(rules(EventStrategy::Core).validate(&event("a"), None, "").is_empty());
     }
 
     #[test]
     fn an_event_with_a_time_says_who_reports_what() {
         let event = json!({"metadata": {"namespace": "default"}, "eventTime": "2026-11-22T10:31:34.000000Z"});
-        let wrong = texts(EventStrategy::Core.validate(&event, None, ""));
+        let wrong = texts(rules(EventStrategy::Core).validate(&event, None, ""));
         assert_eq!(wrong[0], "reportingController: Required value");
         assert!(wrong.contains(&"action: Required value".to_owned()));
     }
@@ -273,20 +252,20 @@ mod tests {
             "source": {"component": "kubelet", "host": "n"}, "count": 2,
             "firstTimestamp": "2026-11-22T10:30:34Z", "lastTimestamp": "2026-11-22T10:31:24Z"});
         assert_eq!(
-            cells(&EventStrategy::Core, &event),
+            cells(&rules(EventStrategy::Core), &event),
             json!(["10s", "Normal", "Created", "pod/p", "spec.containers{a}", "kubelet, n", "done", "60s", 2, "e"])
         );
         let series = json!({"series": {"count": 5, "lastObservedTime": "2026-11-22T10:31:33.000000Z"},
             "eventTime": "2026-11-22T10:31:04.000000Z", "reportingComponent": "c"});
-        let row = cells(&EventStrategy::Core, &series);
+        let row = cells(&rules(EventStrategy::Core), &series);
         assert_eq!((&row[0], &row[5], &row[7], &row[8]), (&json!("1s"), &json!("c"), &json!("30s"), &json!(5)));
     }
 
     #[test]
     fn fields_of_the_object_can_be_selected() {
-        let attributes =
-            EventStrategy::Core.attributes(&json!({"involvedObject": {"kind": "Pod"}, "source": {"component": "c"}}));
+        let attributes = rules(EventStrategy::Core)
+            .attributes(&json!({"involvedObject": {"kind": "Pod"}, "source": {"component": "c"}}));
         assert_eq!((&*attributes["involvedObject.kind"], &*attributes["source"]), ("Pod", "c"));
-        assert_eq!(attributes.len(), EventStrategy::Core.selectable_fields().len());
+        assert_eq!(attributes.len(), rules(EventStrategy::Core).selectable.len());
     }
 }

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::ingress_class::check_reference;
 use super::table;
-use super::value::{items, object_mut, restore, set, text};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use super::value::{items, object_mut, set, text};
+use crate::rules::{Column, Generation, Row, Rules};
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{dns_label, dns_subdomain, port_name, port_number, wildcard_subdomain};
 
-/// The strategy of Ingresses.
 #[derive(Debug)]
-pub(crate) struct IngressStrategy;
+struct IngressStrategy;
 
 /// The annotation that named the class before the field was there.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -38,24 +38,23 @@ const COLUMNS: &[Column] = &[
     table::AGE,
 ];
 
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::SPEC,
+        initial_status: Some(json!({"loadBalancer": {}})),
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(IngressStrategy)
+    }
+}
+
 impl Strategy for IngressStrategy {
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        set(object, "status", json!({"loadBalancer": {}}));
         let annotated = object["metadata"]["annotations"][CLASS_ANNOTATION].is_string();
         let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
         if spec["ingressClassName"].is_null() && !annotated {
             set(spec, "ingressClassName", default_class(context));
         }
         Ok(())
-    }
-
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        restore(object, old, if context.subresource == "status" { "spec" } else { "status" });
-        Ok(())
-    }
-
-    fn has_generation(&self) -> bool {
-        true
     }
 
     fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
@@ -72,10 +71,6 @@ impl Strategy for IngressStrategy {
             causes.invalid(&at, annotation.clone(), "must match `ingressClassName` when both are specified");
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -244,14 +239,14 @@ mod tests {
     fn wrong(pointer: &str, value: Value) -> Vec<String> {
         let mut object = ingress();
         *object.pointer_mut(pointer).unwrap() = value;
-        texts(IngressStrategy.validate(&object, None, ""))
+        texts(rules().validate(&object, None, ""))
     }
 
     #[test]
     fn a_sound_ingress_is_taken_and_shown() {
-        assert_eq!(texts(IngressStrategy.validate(&ingress(), None, "")), [""; 0]);
+        assert_eq!(texts(rules().validate(&ingress(), None, "")), [""; 0]);
         let row = json!(["i", "coracle", "shop.example", "192.0.2.1", "80, 443", "<unknown>"]);
-        assert_eq!(cells(&IngressStrategy, &ingress()), row);
+        assert_eq!(cells(&rules(), &ingress()), row);
     }
 
     #[test]
@@ -294,7 +289,7 @@ mod tests {
         let mut world = World::new().with(&INGRESS_CLASSES, class);
         let mut object = ingress();
         object["spec"]["ingressClassName"] = Value::Null;
-        world.create(&IngressStrategy, &mut object).unwrap();
+        world.create(&rules(), &mut object).unwrap();
         assert_eq!(object["spec"]["ingressClassName"], "coracle");
         assert_eq!(object["status"], json!({"loadBalancer": {}}));
     }

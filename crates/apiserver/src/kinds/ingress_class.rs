@@ -1,18 +1,18 @@
 //! IngressClasses.
 
-use coracle_api::Cause;
 use coracle_base::Now;
 use serde_json::Value;
 
 use super::table;
 use super::value::text;
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::Check::{Code, Format, Immutable, MaxBytes, Required};
+use crate::rules::{Column, Generation, Row, Rules, field};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
-use crate::validation::name::{dns_label, dns_subdomain, path_segment_name};
+use crate::validation::name::{dns_label, dns_subdomain, domain_prefixed_path, path_segment_name};
 
-/// The strategy of IngressClasses.
 #[derive(Debug)]
-pub(crate) struct IngressClassStrategy;
+struct IngressClassStrategy;
 
 /// How long the name of a controller may be.
 const CONTROLLER_MAX: usize = 250;
@@ -24,36 +24,19 @@ const COLUMNS: &[Column] = &[
     table::AGE,
 ];
 
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::SPEC,
+        fields: vec![
+            field("spec.controller", [Immutable, Required, MaxBytes(CONTROLLER_MAX), Format(domain_prefixed_path)]),
+            field("spec.parameters", [Code(check_parameters)]),
+        ],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(IngressClassStrategy)
+    }
+}
+
 impl Strategy for IngressClassStrategy {
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let (spec, path) = (&object["spec"], FieldPath::new("spec"));
-        let (controller, at) = (text(spec, "controller"), path.child("controller"));
-        let mut causes = Causes::new();
-        if let Some(old) = old {
-            causes.immutable(&at, &spec["controller"], &old["spec"]["controller"]);
-        }
-        if controller.is_empty() {
-            causes.required(&at, "");
-        } else if controller.len() > CONTROLLER_MAX {
-            causes.too_long(&at, CONTROLLER_MAX);
-        } else if controller
-            .split_once('/')
-            .is_none_or(|(domain, rest)| !dns_subdomain(domain).is_empty() || rest.is_empty())
-        {
-            causes.invalid(&at, controller, "must be a domain-prefixed path (such as \"acme.io/foo\")");
-        }
-        check_parameters(&spec["parameters"], &path.child("parameters"), &mut causes);
-        causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
     fn row(&self, object: &Value, now: Now) -> Row {
         let (spec, parameters) = (&object["spec"], &object["spec"]["parameters"]);
         let group = text(parameters, "apiGroup");
@@ -108,10 +91,10 @@ mod tests {
     #[test]
     fn a_controller_is_a_path_below_a_domain_and_stays() {
         let class = |controller: &str| json!({"metadata": {"name": "c"}, "spec": {"controller": controller}});
-        assert_eq!(texts(IngressClassStrategy.validate(&class("coracle.dev/ingress"), None, "")), [""; 0]);
-        assert_eq!(texts(IngressClassStrategy.validate(&class(""), None, "")), ["spec.controller: Required value"]);
-        let wrong = texts(IngressClassStrategy.validate(&class("a.b/d"), Some(&class("a.b/c")), ""));
+        assert_eq!(texts(rules().validate(&class("coracle.dev/ingress"), None, "")), [""; 0]);
+        assert_eq!(texts(rules().validate(&class(""), None, "")), ["spec.controller: Required value"]);
+        let wrong = texts(rules().validate(&class("a.b/d"), Some(&class("a.b/c")), ""));
         assert_eq!(wrong, ["spec.controller: Invalid value: \"a.b/d\": field is immutable"]);
-        assert_eq!(cells(&IngressClassStrategy, &class("a.b/c")), json!(["c", "a.b/c", "<none>", "<unknown>"]));
+        assert_eq!(cells(&rules(), &class("a.b/c")), json!(["c", "a.b/c", "<none>", "<unknown>"]));
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn rules() -> Rules {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::testing::{now, texts};
+    use crate::kinds::testing::{cells, texts};
 
     #[test]
     fn durations_and_transitions_are_checked() {
@@ -46,6 +46,6 @@ mod tests {
     #[test]
     fn the_row_shows_the_holder() {
         let object = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "me"}});
-        assert_eq!(json!(rules().row(&object, now()).cells), json!(["l", "me", "<unknown>"]));
+        assert_eq!(cells(&rules(), &object), json!(["l", "me", "<unknown>"]));
     }
 }

@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::table;
 use super::value::{items, text};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::{Column, Row, Rules};
+use crate::strategy::Strategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
@@ -15,30 +16,28 @@ const COLUMNS: &[Column] = &[
     table::column("Window", "string", "How long was measured"),
 ];
 
-/// The strategy of NodeMetrics.
 #[derive(Debug)]
-pub(crate) struct NodeMetricsStrategy;
+struct NodeMetricsStrategy;
+
+pub(super) fn node_rules() -> Rules {
+    Rules { columns: COLUMNS.to_vec(), ..Rules::with(NodeMetricsStrategy) }
+}
 
 impl Strategy for NodeMetricsStrategy {
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
     fn row(&self, object: &Value, _now: Now) -> Row {
         let usage = &object["usage"];
         table::row([table::name(object), usage["cpu"].clone(), usage["memory"].clone(), text(object, "window").into()])
     }
 }
 
-/// The strategy of PodMetrics: a row has the sums of its containers.
 #[derive(Debug)]
-pub(crate) struct PodMetricsStrategy;
+struct PodMetricsStrategy;
+
+pub(super) fn pod_rules() -> Rules {
+    Rules { columns: COLUMNS.to_vec(), ..Rules::with(PodMetricsStrategy) }
+}
 
 impl Strategy for PodMetricsStrategy {
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
     fn row(&self, object: &Value, _now: Now) -> Row {
         let amounts = |resource: &str| -> Vec<Quantity> {
             let of = items(object, "containers").iter();

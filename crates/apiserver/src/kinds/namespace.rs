@@ -1,12 +1,12 @@
 //! Namespaces.
 
-use coracle_api::{Attributes, Cause, Status, resources};
-use coracle_base::Now;
+use coracle_api::{Cause, Status, resources};
 use serde_json::{Value, json};
 
 use super::table;
 use super::value::{default, items, object_mut, restore, set, text};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use crate::rules::{Cell, Column, Rules, Selectable, selectable};
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::meta::check_known_finalizer;
 use crate::validation::name::{NameRule, qualified_name};
@@ -16,11 +16,24 @@ const PROTECTED: [&str; 3] = ["default", "kube-system", "kube-public"];
 /// The finalizer that keeps a namespace until its content is gone.
 const KUBERNETES: &str = "kubernetes";
 
-/// The strategy of Namespaces.
 #[derive(Debug)]
-pub(crate) struct NamespaceStrategy;
+struct NamespaceStrategy;
 
-const COLUMNS: &[Column] = &[table::NAME, table::column("Status", "string", "The status of the namespace"), table::AGE];
+const COLUMNS: &[Column] = &[
+    table::NAME,
+    table::column("Status", "string", "The status of the namespace").showing(Cell::Field("status.phase")),
+    table::AGE,
+];
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        name_rule: NameRule::Label,
+        returns_deleted: true,
+        selectable: vec![Selectable { name: "name".into(), ..selectable("metadata.name") }, selectable("status.phase")],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(NamespaceStrategy)
+    }
+}
 
 impl Strategy for NamespaceStrategy {
     fn default(&self, object: &mut Value) {
@@ -86,28 +99,6 @@ impl Strategy for NamespaceStrategy {
         }
         Ok(())
     }
-
-    fn name_rule(&self) -> NameRule {
-        NameRule::Label
-    }
-
-    fn attributes(&self, object: &Value) -> Attributes {
-        let phase = text(&object["status"], "phase");
-        let name = text(&object["metadata"], "name");
-        Attributes::from([("name".into(), name.into()), ("status.phase".into(), phase.into())])
-    }
-
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        &["name", "status.phase"]
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        table::row([table::name(object), object["status"]["phase"].clone(), table::age(object, now)])
-    }
 }
 
 fn check_phase(object: &Value, causes: &mut Causes) {
@@ -130,11 +121,11 @@ mod tests {
     #[test]
     fn a_new_namespace_is_active_and_has_its_finalizer_and_label() {
         let mut object = json!({"metadata": {"name": "a"}, "status": {"phase": "Terminating"}});
-        World::new().create(&NamespaceStrategy, &mut object).unwrap();
+        World::new().create(&rules(), &mut object).unwrap();
         let ready = json!({"metadata": {"name": "a", "labels": {"kubernetes.io/metadata.name": "a"}},
             "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
         assert_eq!(object, ready);
-        assert_eq!(cells(&NamespaceStrategy, &object), json!(["a", "Active", "<unknown>"]));
+        assert_eq!(cells(&rules(), &object), json!(["a", "Active", "<unknown>"]));
     }
 
     #[test]
@@ -144,13 +135,13 @@ mod tests {
         let change = json!({"metadata": {"name": "a"}, "spec": {}, "status": {"phase": "Terminating"}});
         let after = |subresource: &'static str| {
             let mut object = change.clone();
-            World::new().update(&NamespaceStrategy, subresource, &mut object, &old).unwrap();
+            World::new().update(&rules(), subresource, &mut object, &old).unwrap();
             object
         };
         assert_eq!((&after("")["spec"], &after("")["status"]), (&old["spec"], &old["status"]));
         assert_eq!(after("finalize")["spec"], json!({}));
         assert_eq!(after("status")["status"]["phase"], "Terminating");
-        let wrong = texts(NamespaceStrategy.validate(&after("status"), Some(&old), "status"));
+        let wrong = texts(rules().validate(&after("status"), Some(&old), "status"));
         assert_eq!(
             wrong,
             ["status.Phase: Invalid value: \"Terminating\": may only be 'Active' if `deletionTimestamp` is empty"]
@@ -159,17 +150,17 @@ mod tests {
 
     #[test]
     fn the_namespaces_of_the_cluster_stay() {
-        let refused = World::new().delete(&NamespaceStrategy, &json!({"metadata": {"name": "default"}})).unwrap_err();
+        let refused = World::new().delete(&rules(), &json!({"metadata": {"name": "default"}})).unwrap_err();
         assert_eq!(refused.message, "namespaces \"default\" is forbidden: this namespace may not be deleted");
         assert_eq!(refused.code, 403);
-        World::new().delete(&NamespaceStrategy, &json!({"metadata": {"name": "mine"}})).unwrap();
+        World::new().delete(&rules(), &json!({"metadata": {"name": "mine"}})).unwrap();
     }
 
     #[test]
     fn a_finalizer_needs_a_domain() {
         let object = json!({"spec": {"finalizers": ["mine"]}});
         assert_eq!(
-            texts(NamespaceStrategy.validate(&object, None, "")),
+            texts(rules().validate(&object, None, "")),
             [
                 "spec.finalizers: Invalid value: \"mine\": name is neither a standard finalizer name nor is it fully qualified"
             ]

@@ -1,20 +1,20 @@
 //! NetworkPolicies.
 
 use coracle_api::Cause;
-use coracle_base::Now;
 use serde_json::{Value, json};
 
 use super::table;
-use super::value::{default, items, items_mut, object_mut, text};
-use crate::strategy::{Column, Row, Strategy};
+use super::value::{items, object_mut, text};
+use crate::rules::Check::{Code, Fields};
+use crate::rules::{Cell, Column, Generation, Rules, default, field};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::ip::{Range, check_range};
 use crate::validation::label::check_selector;
 use crate::validation::name::{port_name, port_number};
 
-/// The strategy of NetworkPolicies.
 #[derive(Debug)]
-pub(crate) struct NetworkPolicyStrategy;
+struct NetworkPolicyStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
@@ -22,47 +22,49 @@ const COLUMNS: &[Column] = &[
         "Pod-Selector",
         "string",
         "The pods that the policy is about; an empty selector means all of the namespace.",
-    ),
+    )
+    .showing(Cell::Computed(|policy, _| table::or(&table::selector(&policy["spec"]["podSelector"]), "<none>").into())),
     table::AGE,
 ];
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::SPEC,
+        defaults: vec![
+            default("spec", json!({})),
+            default("spec.podSelector", json!({})),
+            default("spec.ingress[].ports[].protocol", "TCP"),
+            default("spec.egress[].ports[].protocol", "TCP"),
+        ],
+        fields: vec![
+            field("spec.podSelector", [Code(check_selector)]),
+            field(
+                "spec.ingress[]",
+                [Fields(vec![field("ports[]", [Code(check_port)]), field("from[]", [Code(check_peer)])])],
+            ),
+            field(
+                "spec.egress[]",
+                [Fields(vec![field("ports[]", [Code(check_port)]), field("to[]", [Code(check_peer)])])],
+            ),
+        ],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(NetworkPolicyStrategy)
+    }
+}
 
 impl Strategy for NetworkPolicyStrategy {
     fn default(&self, object: &mut Value) {
         let Some(spec) = object_mut(object, "spec") else { return };
-        for direction in ["ingress", "egress"] {
-            for rule in items_mut(spec, direction) {
-                for port in items_mut(rule, "ports") {
-                    default(port, "protocol", "TCP");
-                }
-            }
-        }
         if items(spec, "policyTypes").is_empty() {
             let types =
                 if items(spec, "egress").is_empty() { json!(["Ingress"]) } else { json!(["Ingress", "Egress"]) };
             super::value::set(spec, "policyTypes", types);
         }
-        default(spec, "podSelector", json!({}));
-    }
-
-    fn has_generation(&self) -> bool {
-        true
     }
 
     fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let (spec, path) = (&object["spec"], FieldPath::new("spec"));
         let mut causes = Causes::new();
-        check_selector(&spec["podSelector"], &path.child("podSelector"), &mut causes);
-        for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
-            for (index, rule) in items(spec, direction).iter().enumerate() {
-                let at = path.child(direction).index(index);
-                for (index, port) in items(rule, "ports").iter().enumerate() {
-                    check_port(port, &at.child("ports").index(index), &mut causes);
-                }
-                for (index, peer) in items(rule, peers).iter().enumerate() {
-                    check_peer(peer, &at.child(peers).index(index), &mut causes);
-                }
-            }
-        }
         let (types, at) = (items(spec, "policyTypes"), path.child("policyTypes"));
         if types.len() > 2 {
             causes.invalid(&at, spec["policyTypes"].clone(), "may not specify more than two policyTypes");
@@ -74,15 +76,6 @@ impl Strategy for NetworkPolicyStrategy {
             }
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let selector = table::selector(&object["spec"]["podSelector"]);
-        table::row([table::name(object), table::or(&selector, "<none>").into(), table::age(object, now)])
     }
 }
 
@@ -152,15 +145,15 @@ mod tests {
     #[track_caller]
     fn check(rule: Value, expected: &[&str]) {
         let mut object = json!({"metadata": {"name": "p"}, "spec": {"podSelector": {}, "ingress": [rule]}});
-        NetworkPolicyStrategy.default(&mut object);
-        assert_eq!(texts(NetworkPolicyStrategy.validate(&object, None, "")), expected);
+        rules().default(&mut object);
+        assert_eq!(texts(rules().validate(&object, None, "")), expected);
     }
 
     #[test]
     fn a_policy_is_about_ingress_and_with_rules_for_it_about_egress() {
         let types = |spec: Value| {
             let mut object = json!({ "spec": spec });
-            NetworkPolicyStrategy.default(&mut object);
+            rules().default(&mut object);
             object["spec"]["policyTypes"].clone()
         };
         assert_eq!(types(json!({"podSelector": {}})), json!(["Ingress"]));
@@ -213,7 +206,7 @@ mod tests {
     #[test]
     fn the_row_shows_the_selector() {
         let object = |selector: Value| json!({"metadata": {"name": "p"}, "spec": {"podSelector": selector}});
-        let shown = |selector: Value| cells(&NetworkPolicyStrategy, &object(selector));
+        let shown = |selector: Value| cells(&rules(), &object(selector));
         assert_eq!(shown(json!({})), json!(["p", "<none>", "<unknown>"]));
         assert_eq!(shown(json!({"matchLabels": {"app": "web"}})), json!(["p", "app=web", "<unknown>"]));
     }

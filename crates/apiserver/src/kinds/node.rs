@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_api::{Attributes, Cause, ObjectKey, Status, resources};
+use coracle_api::{Cause, ObjectKey, Status, resources};
 use coracle_base::Now;
 use coracle_store::{Pool, Render, Settlement, Want};
 use serde_json::{Value, json};
@@ -12,16 +12,16 @@ use super::value::{entries, items, object_mut, present_mut, restore, set, text};
 use super::{descriptions, table};
 use crate::ServerOptions;
 use crate::authorize::node::check_created_node;
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use crate::rules::{Column, Row, Rules, Selectable, selectable};
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
 use crate::validation::ip::check_range;
 use crate::validation::placement::check_taints;
 use crate::validation::resources::check_amount;
 
-/// The strategy of Nodes.
 #[derive(Debug)]
-pub(crate) struct NodeStrategy;
+struct NodeStrategy;
 
 /// The name of the pool of pod ranges; a value is the first address of a range.
 pub(crate) const POD_RANGES: &str = "pod-ranges";
@@ -43,6 +43,14 @@ const COLUMNS: &[Column] = &[
     table::wide("Kernel-Version", descriptions::KERNEL_VERSION),
     table::wide("Container-Runtime", descriptions::CONTAINER_RUNTIME),
 ];
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        selectable: vec![Selectable { absent: "false", ..selectable("spec.unschedulable") }],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(NodeStrategy)
+    }
+}
 
 impl Strategy for NodeStrategy {
     fn default(&self, object: &mut Value) {
@@ -162,19 +170,6 @@ impl Strategy for NodeStrategy {
             attribute: None,
         };
         wants.into_iter().map(allocate).collect()
-    }
-
-    fn attributes(&self, object: &Value) -> Attributes {
-        let unschedulable = object["spec"]["unschedulable"] == true;
-        Attributes::from([("spec.unschedulable".into(), unschedulable.to_string())])
-    }
-
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        &["spec.unschedulable"]
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -306,10 +301,10 @@ mod tests {
     fn a_new_node_is_tainted_and_gets_a_pod_range() {
         let mut object = node();
         let mut world = World::new();
-        world.create(&NodeStrategy, &mut object).unwrap();
+        world.create(&rules(), &mut object).unwrap();
         assert_eq!(object["spec"]["taints"], json!([{"key": NOT_READY, "effect": "NoSchedule"}]));
         assert_eq!(object["status"]["allocatable"], json!({"cpu": "2"}));
-        let settlements = world.settlements(&NodeStrategy, &object, None);
+        let settlements = world.settlements(&rules(), &object, None);
         let [Settlement::Allocate { pool, want: Want::Any, pointers, render, .. }] = &settlements[..] else {
             panic!("{settlements:?}")
         };
@@ -317,7 +312,7 @@ mod tests {
         assert_eq!((pool.low, pool.high), (first, first + 65_535));
         assert_eq!((pointers.join(" "), *render), ("/spec/podCIDR /spec/podCIDRs/-".to_owned(), Render::Ipv4Range(24)));
         object["spec"]["podCIDRs"] = json!(["10.42.3.0/24"]);
-        assert!(world.settlements(&NodeStrategy, &object, Some(&object)).is_empty());
+        assert!(world.settlements(&rules(), &object, Some(&object)).is_empty());
     }
 
     #[test]
@@ -326,7 +321,7 @@ mod tests {
         let mut held = |range: &str| -> Vec<u64> {
             let mut object = node();
             object["spec"] = json!({"podCIDR": range, "podCIDRs": [range]});
-            let settlements = world.settlements(&NodeStrategy, &object, None);
+            let settlements = world.settlements(&rules(), &object, None);
             let exact = settlements.iter().map(|settlement| match settlement {
                 Settlement::Allocate { want: Want::Exactly(value), pointers, .. } if pointers.is_empty() => *value,
                 other => panic!("{other:?}"),
@@ -347,11 +342,11 @@ mod tests {
         let mut old = node();
         old["spec"] = json!({"podCIDR": "10.42.3.0/24", "podCIDRs": ["10.42.3.0/24"], "providerID": "p"});
         let mut new = node();
-        World::new().update(&NodeStrategy, "", &mut new, &old).unwrap();
+        World::new().update(&rules(), "", &mut new, &old).unwrap();
         assert_eq!(new["spec"]["podCIDRs"], old["spec"]["podCIDRs"]);
         new["spec"]["podCIDRs"] = json!(["10.42.4.0/24"]);
         assert_eq!(
-            texts(NodeStrategy.validate(&new, Some(&old), "")),
+            texts(rules().validate(&new, Some(&old), "")),
             [
                 "spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to valid",
                 "spec.providerID: Forbidden: node updates may not change providerID except from \"\" to valid",
@@ -364,7 +359,7 @@ mod tests {
         let object =
             json!({"spec": {"taints": [{"key": "a"}], "podCIDRs": ["x"]}, "status": {"capacity": {"pods": "0.5"}}});
         assert_eq!(
-            texts(NodeStrategy.validate(&object, None, "")),
+            texts(rules().validate(&object, None, "")),
             [
                 "metadata.taints[0].effect: Required value",
                 "status.capacity[pods]: Invalid value: \"500m\": must be an integer",
@@ -377,7 +372,7 @@ mod tests {
     fn the_row_shows_state_roles_and_versions() {
         let mut object = node();
         assert_eq!(
-            cells(&NodeStrategy, &object),
+            cells(&rules(), &object),
             json!([
                 "n",
                 "Ready",
@@ -393,7 +388,7 @@ mod tests {
         );
         object["spec"]["unschedulable"] = true.into();
         object["status"]["conditions"][0]["status"] = "Unknown".into();
-        assert_eq!(cells(&NodeStrategy, &object)[1], "NotReady,SchedulingDisabled");
-        assert_eq!(NodeStrategy.attributes(&object)["spec.unschedulable"], "true");
+        assert_eq!(cells(&rules(), &object)[1], "NotReady,SchedulingDisabled");
+        assert_eq!(rules().attributes(&object)["spec.unschedulable"], "true");
     }
 }

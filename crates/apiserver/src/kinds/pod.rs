@@ -8,24 +8,24 @@ mod table;
 mod update;
 pub(crate) mod warnings;
 
-use coracle_api::{Attributes, Cause, Fields, Status};
+use coracle_api::{Attributes, Cause, Status};
 use coracle_base::Now;
 use serde_json::{Value, json};
+
+use super::value::{entries, items, object_mut, restore, set, text};
+use crate::rules::{Generation, Row, Rules, selectable};
+use crate::strategy::{Strategy, StrategyContext};
+use crate::validation::field::{Causes, FieldPath};
+use crate::validation::pod_spec::{self, Owner};
+use crate::validation::system::each_container;
 
 pub(crate) use admission::{add_topology, admit};
 #[cfg(test)]
 pub(crate) use defaults::default_spec;
 pub(crate) use defaults::{default_template, round_list};
 
-use super::value::{items, object_mut, restore, set, text};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
-use crate::validation::field::{Causes, FieldPath};
-use crate::validation::pod_spec::{self, Owner};
-use crate::validation::system::each_container;
-
-/// The strategy of Pods.
 #[derive(Debug)]
-pub(crate) struct PodStrategy;
+struct PodStrategy;
 
 const SELECTABLE: &[&str] = &[
     "spec.hostNetwork",
@@ -38,6 +38,24 @@ const SELECTABLE: &[&str] = &[
     "status.podIP",
     "status.podIPs",
 ];
+
+/// Binding a pod to a node does not count as a change of its spec.
+fn spec_changed(new: &Value, old: &Value) -> bool {
+    let asked = |pod| entries(pod, "spec").filter(|(name, _)| *name != "nodeName");
+    asked(new).count() != asked(old).count() || asked(new).any(|(name, value)| old["spec"].get(name) != Some(value))
+}
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::Computed(spec_changed),
+        returns_deleted: true,
+        pod_template: Some(""),
+        selectable: SELECTABLE.iter().copied().map(selectable).collect(),
+        row_fields: table::FIELDS,
+        columns: table::COLUMNS.to_vec(),
+        ..Rules::with(PodStrategy)
+    }
+}
 
 impl Strategy for PodStrategy {
     fn default(&self, object: &mut Value) {
@@ -94,20 +112,6 @@ impl Strategy for PodStrategy {
         Ok(())
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn generation_changed(&self, new: &Value, old: &Value) -> bool {
-        // Binding a pod to a node is not a change of what was asked for.
-        let asked = |object: &Value| {
-            let mut spec = object["spec"].clone();
-            set(&mut spec, "nodeName", Value::Null);
-            spec
-        };
-        asked(new) != asked(old)
-    }
-
     fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
         let path = FieldPath::new("spec");
@@ -145,25 +149,11 @@ impl Strategy for PodStrategy {
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
-        let value = |field: &str| match field.split_once('.') {
-            Some(("spec", "hostNetwork")) => (object["spec"]["hostNetwork"] == true).to_string(),
-            Some((_, "podIP" | "podIPs")) => pod_ip(object).to_owned(),
-            Some((part, field)) => text(&object[part], field).to_owned(),
-            None => String::new(),
-        };
-        SELECTABLE.iter().map(|field| ((*field).to_owned(), value(field))).collect()
-    }
-
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        SELECTABLE
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        table::COLUMNS
-    }
-
-    fn row_fields(&self) -> Fields {
-        table::FIELDS
+        Attributes::from([
+            ("spec.hostNetwork".into(), (object["spec"]["hostNetwork"] == true).to_string()),
+            ("status.podIP".into(), pod_ip(object).into()),
+            ("status.podIPs".into(), pod_ip(object).into()),
+        ])
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {

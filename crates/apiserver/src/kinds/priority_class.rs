@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use coracle_api::{Cause, Status, resources};
-use coracle_base::Now;
+use coracle_api::{Status, resources};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::value::{default, text};
+use super::value::text;
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use crate::rules::Check::{Code, Frozen, Immutable, OnCreate, Required};
+use crate::rules::{Cell, Column, Generation, Rules, default, field, one_of};
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 
-/// The strategy of PriorityClasses.
 #[derive(Debug)]
-pub(crate) struct PriorityClassStrategy;
+struct PriorityClassStrategy;
 
 /// The highest priority that users may give.
 const USER_MAX: i64 = 1_000_000_000;
@@ -24,63 +24,53 @@ const BUILT_IN: [(&str, i64); 2] =
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Value", "integer", descriptions::PRIORITY_VALUE),
-    table::column("Global-Default", "boolean", descriptions::PRIORITY_GLOBAL_DEFAULT),
+    table::column("Value", "integer", descriptions::PRIORITY_VALUE).showing(Cell::Field("value")),
+    table::column("Global-Default", "boolean", descriptions::PRIORITY_GLOBAL_DEFAULT)
+        .showing(Cell::Field("globalDefault")),
     table::AGE,
-    table::column("PreemptionPolicy", "string", descriptions::PRIORITY_PREEMPTION),
+    table::column("PreemptionPolicy", "string", descriptions::PRIORITY_PREEMPTION)
+        .showing(Cell::Field("preemptionPolicy")),
 ];
 
-impl Strategy for PriorityClassStrategy {
-    fn default(&self, object: &mut Value) {
-        default(object, "preemptionPolicy", "PreemptLowerPriority");
-        default(object, "value", 0);
+fn check_value(class: &Value, path: &FieldPath, causes: &mut Causes) {
+    let (name, value) = (text(&class["metadata"], "name"), class["value"].as_i64().unwrap_or(0));
+    if name.starts_with("system-") {
+        check_system_class(class, name, value, causes);
+    } else if value > USER_MAX {
+        causes.forbidden(
+            &path.child("value"),
+            &format!("maximum allowed value of a user defined priority is {USER_MAX}"),
+        );
     }
+}
 
+pub(super) fn rules() -> Rules {
+    Rules {
+        generation: Generation::SPEC,
+        defaults: vec![default("preemptionPolicy", "PreemptLowerPriority"), default("value", 0)],
+        fields: vec![
+            field("value", [Frozen("may not be changed in an update.")]),
+            field("preemptionPolicy", [Immutable]),
+            field(
+                "",
+                [OnCreate(vec![
+                    field("", [Code(check_value)]),
+                    field("preemptionPolicy", [Required, one_of(&["PreemptLowerPriority", "Never"])]),
+                ])],
+            ),
+        ],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(PriorityClassStrategy)
+    }
+}
+
+impl Strategy for PriorityClassStrategy {
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         check_single_default(context, object)
     }
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         check_single_default(context, object)
-    }
-
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
-        let (value, path) = (object["value"].as_i64().unwrap_or(0), FieldPath::new("value"));
-        let policy = FieldPath::new("preemptionPolicy");
-        if let Some(old) = old {
-            if value != old["value"].as_i64().unwrap_or(0) {
-                causes.forbidden(&path, "may not be changed in an update.");
-            }
-            causes.immutable(&policy, &object["preemptionPolicy"], &old["preemptionPolicy"]);
-            return causes.into_vec();
-        }
-        let name = text(&object["metadata"], "name");
-        if name.starts_with("system-") {
-            check_system_class(object, name, value, &mut causes);
-        } else if value > USER_MAX {
-            causes.forbidden(&path, &format!("maximum allowed value of a user defined priority is {USER_MAX}"));
-        }
-        causes.one_of(&policy, text(object, "preemptionPolicy"), &["PreemptLowerPriority", "Never"]);
-        causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        table::row([
-            table::name(object),
-            table::number(&object["value"]),
-            (object["globalDefault"] == true).into(),
-            table::age(object, now),
-            text(object, "preemptionPolicy").into(),
-        ])
     }
 }
 
@@ -135,7 +125,7 @@ mod tests {
 
     #[test]
     fn values_have_a_limit_and_system_names_are_taken() {
-        let check = |class: &Value| texts(PriorityClassStrategy.validate(class, None, ""));
+        let check = |class: &Value| texts(rules().validate(class, None, ""));
         assert_eq!(
             check(&class("a", USER_MAX + 1)),
             ["value: Forbidden: maximum allowed value of a user defined priority is 1000000000"]
@@ -152,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_value_never_changes() {
-        let wrong = PriorityClassStrategy.validate(&class("a", 1), Some(&class("a", 2)), "");
+        let wrong = rules().validate(&class("a", 1), Some(&class("a", 2)), "");
         assert_eq!(texts(wrong), ["value: Forbidden: may not be changed in an update."]);
     }
 
@@ -163,7 +153,7 @@ mod tests {
         let mut world = World::new().with(&resources::PRIORITY_CLASSES, default.clone());
         default["metadata"]["name"] = "b".into();
         assert_eq!(
-            world.create(&PriorityClassStrategy, &mut default).unwrap_err().message,
+            world.create(&rules(), &mut default).unwrap_err().message,
             "priorityclasses.scheduling.k8s.io \"b\" is forbidden: PriorityClass a is already marked as default. Only one \
              default can exist"
         );
@@ -171,6 +161,6 @@ mod tests {
 
     #[test]
     fn the_row_shows_value_and_policy() {
-        assert_eq!(cells(&PriorityClassStrategy, &class("a", 1)), json!(["a", 1, false, "<unknown>", "Never"]));
+        assert_eq!(cells(&rules(), &class("a", 1)), json!(["a", 1, false, "<unknown>", "Never"]));
     }
 }

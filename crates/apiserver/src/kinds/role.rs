@@ -2,14 +2,13 @@
 //!
 //! Source of the rules: `pkg/apis/rbac/validation` of Kubernetes.
 
-use coracle_api::{Cause, Fields, Status};
-use coracle_base::Now;
+use coracle_api::{Cause, Status};
 use serde_json::Value;
 
-use super::generic::GenericStrategy;
 use super::value::items;
 use crate::authorize;
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use crate::rules::Rules;
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::label::check_selector;
 use crate::validation::name::NameRule;
@@ -23,6 +22,10 @@ pub(crate) enum RoleStrategy {
     ClusterRole,
 }
 
+pub(super) fn rules(kind: RoleStrategy) -> Rules {
+    Rules { name_rule: NameRule::PathSegment, ..Rules::with(kind) }
+}
+
 impl Strategy for RoleStrategy {
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         authorize::check_role(context, object, None)
@@ -30,10 +33,6 @@ impl Strategy for RoleStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         authorize::check_role(context, object, Some(old))
-    }
-
-    fn name_rule(&self) -> NameRule {
-        NameRule::PathSegment
     }
 
     fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
@@ -57,18 +56,6 @@ impl Strategy for RoleStrategy {
             }
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        GenericStrategy.columns()
-    }
-
-    fn row_fields(&self) -> Fields {
-        GenericStrategy.row_fields()
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        GenericStrategy.row(object, now)
     }
 }
 
@@ -119,17 +106,23 @@ mod tests {
             "rules[0].apiGroups: Required value: resource rules must supply at least one api group",
             "rules[0].resources: Required value: resource rules must supply at least one resource",
         ];
-        assert_eq!(texts(RoleStrategy::ClusterRole.validate(&rules, None, "")), [&empty[..], &[both]].concat());
+        assert_eq!(
+            texts(super::rules(RoleStrategy::ClusterRole).validate(&rules, None, "")),
+            [&empty[..], &[both]].concat()
+        );
         let namespaced = "rules[1].nonResourceURLs: Invalid value: [\"/x\"]: namespaced rules cannot apply to \
                           non-resource URLs";
-        assert_eq!(texts(RoleStrategy::Role.validate(&rules, None, "")), [&empty[..], &[namespaced, both]].concat());
+        assert_eq!(
+            texts(super::rules(RoleStrategy::Role).validate(&rules, None, "")),
+            [&empty[..], &[namespaced, both]].concat()
+        );
     }
 
     #[test]
     fn an_aggregation_needs_a_selector() {
         let role = json!({"aggregationRule": {"clusterRoleSelectors": []}});
         assert_eq!(
-            texts(RoleStrategy::ClusterRole.validate(&role, None, "")),
+            texts(super::rules(RoleStrategy::ClusterRole).validate(&role, None, "")),
             ["aggregationRule.clusterRoleSelectors: Required value: at least one clusterRoleSelector required if \
               aggregationRule is non-nil"]
         );
@@ -138,6 +131,6 @@ mod tests {
     #[test]
     fn the_row_shows_when_the_role_was_made() {
         let role = json!({"metadata": {"name": "view", "creationTimestamp": "2026-11-22T10:31:08Z"}});
-        assert_eq!(cells(&RoleStrategy::ClusterRole, &role), json!(["view", "2026-11-22T10:31:08Z"]));
+        assert_eq!(cells(&super::rules(RoleStrategy::ClusterRole), &role), json!(["view", "2026-11-22T10:31:08Z"]));
     }
 }

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use super::table;
 use super::value::{default_zero, items, items_mut, text};
 use crate::authorize;
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use crate::rules::{Column, Row, Rules};
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{NameRule, Prefix, dns_subdomain};
 
@@ -54,6 +55,14 @@ const CLUSTER_COLUMNS: &[Column] = &[
     table::wide("ServiceAccounts", "ServiceAccounts in the clusterRoleBinding"),
 ];
 
+pub(super) fn rules(kind: RoleBindingStrategy) -> Rules {
+    Rules {
+        name_rule: NameRule::PathSegment,
+        columns: if matches!(kind, RoleBindingStrategy::RoleBinding) { COLUMNS } else { CLUSTER_COLUMNS }.to_vec(),
+        ..Rules::with(kind)
+    }
+}
+
 impl Strategy for RoleBindingStrategy {
     fn default(&self, object: &mut Value) {
         if object["roleRef"].is_object() {
@@ -74,10 +83,6 @@ impl Strategy for RoleBindingStrategy {
         authorize::check_binding(context, &self.resource(), object, Some(old))
     }
 
-    fn name_rule(&self) -> NameRule {
-        NameRule::PathSegment
-    }
-
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
         self.check_reference(&object["roleRef"], &mut causes);
@@ -92,13 +97,6 @@ impl Strategy for RoleBindingStrategy {
             causes.invalid(&FieldPath::new("roleRef"), shown, "cannot change roleRef");
         }
         causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        match self {
-            Self::RoleBinding => COLUMNS,
-            Self::ClusterRoleBinding => CLUSTER_COLUMNS,
-        }
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -188,7 +186,7 @@ mod tests {
     }
 
     fn defaulted(mut binding: Value) -> Value {
-        RoleBindingStrategy::RoleBinding.default(&mut binding);
+        rules(RoleBindingStrategy::RoleBinding).default(&mut binding);
         binding
     }
 
@@ -198,7 +196,7 @@ mod tests {
         assert_eq!(binding["roleRef"]["apiGroup"], GROUP);
         assert_eq!(binding["subjects"][2]["apiGroup"], GROUP);
         assert_eq!(binding["subjects"][3].get("apiGroup"), None);
-        assert!(RoleBindingStrategy::ClusterRoleBinding.validate(&binding, None, "").is_empty());
+        assert!(rules(RoleBindingStrategy::ClusterRoleBinding).validate(&binding, None, "").is_empty());
     }
 
     #[test]
@@ -207,7 +205,7 @@ mod tests {
         binding["roleRef"] = json!({"apiGroup": GROUP, "kind": "Role", "name": "a/b"});
         binding["subjects"] = json!([{"kind": "Robot", "name": "r"}, {"kind": "ServiceAccount", "name": "app"}]);
         assert_eq!(
-            texts(RoleBindingStrategy::ClusterRoleBinding.validate(&binding, None, "")),
+            texts(rules(RoleBindingStrategy::ClusterRoleBinding).validate(&binding, None, "")),
             [
                 "roleRef.kind: Unsupported value: \"Role\": supported values: \"ClusterRole\"",
                 "roleRef.name: Invalid value: \"a/b\": may not contain '/'",
@@ -222,7 +220,7 @@ mod tests {
         let (old, mut new) = (defaulted(binding()), defaulted(binding()));
         new["roleRef"]["name"] = "edit".into();
         assert_eq!(
-            texts(RoleBindingStrategy::RoleBinding.validate(&new, Some(&old), "")),
+            texts(rules(RoleBindingStrategy::RoleBinding).validate(&new, Some(&old), "")),
             [
                 "roleRef: Invalid value: {\"APIGroup\":\"rbac.authorization.k8s.io\",\"Kind\":\"ClusterRole\",\"Name\":\"edit\"}: \
               cannot change roleRef"
@@ -233,7 +231,7 @@ mod tests {
     #[test]
     fn the_row_shows_the_role_and_the_subjects() {
         assert_eq!(
-            cells(&RoleBindingStrategy::RoleBinding, &binding()),
+            cells(&rules(RoleBindingStrategy::RoleBinding), &binding()),
             json!(["b", "ClusterRole/view", "<unknown>", "ann, bob", "dev", "shop/app"])
         );
     }

@@ -1,52 +1,37 @@
 //! The bodies of subresources: Scale (`/scale`) and Binding (`/binding`).
 
 use coracle_api::Cause;
-use coracle_base::Now;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::value::{default, object_mut, text};
+use super::value::text;
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::Check::Nonnegative;
+use crate::rules::{Cell, Column, Rules, default, field};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 
-/// The strategy of Scales, which are made from the objects that they scale and never stored.
-#[derive(Debug)]
-pub(crate) struct ScaleStrategy;
-
 const SCALE_COLUMNS: &[Column] = &[
-    table::column("Name", "string", super::descriptions::NAME),
-    table::column("Desired", "integer", descriptions::SCALE_DESIRED),
-    table::column("Available", "integer", descriptions::SCALE_AVAILABLE),
+    table::column("Name", "string", descriptions::NAME).showing(Cell::Field("metadata.name")),
+    table::column("Desired", "integer", descriptions::SCALE_DESIRED).showing(Cell::Field("spec.replicas")),
+    table::column("Available", "integer", descriptions::SCALE_AVAILABLE).showing(Cell::Field("status.replicas")),
     table::AGE,
 ];
 
-impl Strategy for ScaleStrategy {
-    fn default(&self, object: &mut Value) {
-        object_mut(object, "spec");
-        if let Some(status) = object_mut(object, "status") {
-            default(status, "replicas", 0);
-        }
-    }
-
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
-        causes.nonnegative(&FieldPath::new("spec").child("replicas"), &object["spec"]["replicas"]);
-        causes.into_vec()
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        SCALE_COLUMNS
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let replicas = |part: &str| table::number(&object[part]["replicas"]);
-        table::row([table::name(object), replicas("spec"), replicas("status"), table::age(object, now)])
+pub(super) fn rules() -> Rules {
+    Rules {
+        defaults: vec![default("spec", json!({})), default("status", json!({})), default("status.replicas", 0)],
+        fields: vec![field("spec.replicas", [Nonnegative])],
+        columns: SCALE_COLUMNS.to_vec(),
+        ..Rules::plain()
     }
 }
 
-/// The strategy of Bindings, which name the node of a pod and are never stored.
 #[derive(Debug)]
-pub(crate) struct BindingStrategy;
+struct BindingStrategy;
+
+pub(super) fn binding_rules() -> Rules {
+    Rules { columns: vec![table::NAME, table::AGE], ..Rules::with(BindingStrategy) }
+}
 
 impl Strategy for BindingStrategy {
     fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
@@ -61,14 +46,6 @@ impl Strategy for BindingStrategy {
         }
         causes.into_vec()
     }
-
-    fn columns(&self) -> &'static [Column] {
-        &[table::NAME, table::AGE]
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        table::row([table::name(object), table::age(object, now)])
-    }
 }
 
 #[cfg(test)]
@@ -82,9 +59,9 @@ mod tests {
     fn a_scale_shows_what_is_wanted_and_what_there_is() {
         let scale = json!({"metadata": {"name": "d1", "creationTimestamp": "2026-11-22T10:31:34Z"},
             "spec": {"replicas": 3}, "status": {"replicas": 2}});
-        assert_eq!(cells(&ScaleStrategy, &scale), json!(["d1", 3, 2, "0s"]));
+        assert_eq!(cells(&rules(), &scale), json!(["d1", 3, 2, "0s"]));
         assert_eq!(
-            texts(ScaleStrategy.validate(&json!({"spec": {"replicas": -1}}), None, "")),
+            texts(rules().validate(&json!({"spec": {"replicas": -1}}), None, "")),
             ["spec.replicas: Invalid value: -1: must be greater than or equal to 0"]
         );
     }
@@ -92,7 +69,7 @@ mod tests {
     #[test]
     fn a_binding_names_a_node() {
         assert_eq!(
-            texts(BindingStrategy.validate(&json!({"target": {"kind": "Pod"}}), None, "")),
+            texts(binding_rules().validate(&json!({"target": {"kind": "Pod"}}), None, "")),
             [
                 "target.kind: Unsupported value: \"Pod\": supported values: \"Node\", \"<empty>\"",
                 "target.name: Required value",

@@ -2,31 +2,41 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use coracle_api::Cause;
 use coracle_api::decode::json_object_fault;
-use coracle_api::{Attributes, Cause};
-use coracle_base::Now;
 use serde_json::Value;
 
 use super::config_map::{DATA_MAX, check_immutable, decoded_len};
 use super::value::{default_zero, entries, object_mut, text};
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy};
+use crate::rules::Check::Immutable;
+use crate::rules::{Cell, Column, Rules, field, selectable};
+use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::config_key;
 
-/// The strategy of Secrets.
 #[derive(Debug)]
-pub(crate) struct SecretStrategy;
+struct SecretStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Type", "string", descriptions::SECRET_TYPE),
-    table::column("Data", "string", descriptions::SECRET_DATA),
+    table::column("Type", "string", descriptions::SECRET_TYPE).showing(Cell::Field("type")),
+    table::column("Data", "string", descriptions::SECRET_DATA)
+        .showing(Cell::Computed(|secret, _| entries(secret, "data").count().into())),
     table::AGE,
 ];
 
 /// The annotation that a token Secret must have.
 const SERVICE_ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        fields: vec![field("type", [Immutable])],
+        selectable: vec![selectable("type")],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(SecretStrategy)
+    }
+}
 
 impl Strategy for SecretStrategy {
     fn default(&self, object: &mut Value) {
@@ -44,7 +54,6 @@ impl Strategy for SecretStrategy {
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
         if let Some(old) = old {
-            causes.immutable(&FieldPath::new("type"), &object["type"], &old["type"]);
             check_immutable(object, old, &["data"], &mut causes);
         }
         let path = FieldPath::new("data");
@@ -63,23 +72,6 @@ impl Strategy for SecretStrategy {
     fn warnings(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
         let is_tls = text(object, "type") == "kubernetes.io/tls";
         if is_tls { tls_warning(object).into_iter().collect() } else { Vec::new() }
-    }
-
-    fn attributes(&self, object: &Value) -> Attributes {
-        Attributes::from([("type".into(), text(object, "type").into())])
-    }
-
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        &["type"]
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
-    }
-
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let keys = entries(object, "data").count();
-        table::row([table::name(object), object["type"].clone(), keys.into(), table::age(object, now)])
     }
 }
 
@@ -171,17 +163,16 @@ mod tests {
     #[test]
     fn clear_text_is_merged_into_the_data_once() {
         let mut object = json!({"data": {"a": "MQ=="}, "stringData": {"a": "2", "b": "3"}});
-        SecretStrategy.default(&mut object);
+        rules().default(&mut object);
         let merged = json!({"type": "Opaque", "data": {"a": "Mg==", "b": "Mw=="}});
         assert_eq!(object, merged);
-        SecretStrategy.default(&mut object);
+        rules().default(&mut object);
         assert_eq!(object, merged);
     }
 
     #[test]
     fn a_typed_secret_needs_its_keys() {
-        let check =
-            |kind: &str, data: Value| texts(SecretStrategy.validate(&json!({"type": kind, "data": data}), None, ""));
+        let check = |kind: &str, data: Value| texts(rules().validate(&json!({"type": kind, "data": data}), None, ""));
         let tls = check("kubernetes.io/tls", json!({}));
         assert_eq!(tls, ["data[tls.crt]: Required value", "data[tls.key]: Required value"]);
         assert_eq!(check("kubernetes.io/basic-auth", json!({})).len(), 2);
@@ -198,13 +189,13 @@ mod tests {
     #[test]
     fn the_type_is_for_ever() {
         let (new, old) = (json!({"type": "b"}), json!({"type": "a"}));
-        let wrong = texts(SecretStrategy.validate(&new, Some(&old), ""));
+        let wrong = texts(rules().validate(&new, Some(&old), ""));
         assert_eq!(wrong, ["type: Invalid value: \"b\": field is immutable"]);
     }
 
     #[test]
     fn the_row_shows_the_type_and_counts_the_keys() {
         let object = json!({"metadata": {"name": "s"}, "type": "Opaque", "data": {"a": ""}});
-        assert_eq!(cells(&SecretStrategy, &object), json!(["s", "Opaque", 1, "<unknown>"]));
+        assert_eq!(cells(&rules(), &object), json!(["s", "Opaque", 1, "<unknown>"]));
     }
 }

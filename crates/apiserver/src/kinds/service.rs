@@ -5,20 +5,20 @@ mod families;
 mod validation;
 mod warnings;
 
-use coracle_api::{Attributes, Cause, Status};
+use coracle_api::{Cause, Status};
 use coracle_base::Now;
 use coracle_store::Settlement;
 use serde_json::{Value, json};
 
 use super::value::{default, default_zero, items, items_mut, object_mut, restore, set, text};
 use super::{descriptions, table};
-use crate::strategy::{Column, Row, Strategy, StrategyContext};
+use crate::rules::{Column, Row, Rules, selectable};
+use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::same;
 use crate::validation::name::NameRule;
 
-/// The strategy of Services.
 #[derive(Debug)]
-pub(crate) struct ServiceStrategy;
+struct ServiceStrategy;
 
 /// How long a client stays with a pod by default, in seconds: three hours.
 const AFFINITY_SECONDS: i64 = 10_800;
@@ -32,6 +32,17 @@ const COLUMNS: &[Column] = &[
     table::AGE,
     table::wide("Selector", descriptions::SERVICE_SELECTOR),
 ];
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        name_rule: NameRule::Label,
+        returns_deleted: true,
+        initial_status: Some(json!({"loadBalancer": {}})),
+        selectable: vec![selectable("spec.clusterIP"), selectable("spec.type")],
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(ServiceStrategy)
+    }
+}
 
 impl Strategy for ServiceStrategy {
     fn default(&self, object: &mut Value) {
@@ -65,7 +76,6 @@ impl Strategy for ServiceStrategy {
     }
 
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        set(object, "status", json!({"loadBalancer": {}}));
         let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
         if !text(spec, "clusterIP").is_empty() && items(spec, "clusterIPs").is_empty() {
             let address = spec["clusterIP"].clone();
@@ -77,10 +87,8 @@ impl Strategy for ServiceStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if context.subresource == "status" {
-            restore(object, old, "spec");
             return Ok(());
         }
-        restore(object, old, "status");
         let (Some(spec), was) = (object_mut(object, "spec"), &old["spec"]) else { return Ok(()) };
         carry_over(spec, was);
         normalize_cluster_ips(spec, was);
@@ -108,24 +116,6 @@ impl Strategy for ServiceStrategy {
         write: usize,
     ) -> Vec<Settlement> {
         allocation::settlements(context.options, object, old, write)
-    }
-
-    fn name_rule(&self) -> NameRule {
-        NameRule::Label
-    }
-
-    fn attributes(&self, object: &Value) -> Attributes {
-        let spec = &object["spec"];
-        let value = |field: &str| (format!("spec.{field}"), text(spec, field).to_owned());
-        Attributes::from([value("clusterIP"), value("type")])
-    }
-
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        &["spec.clusterIP", "spec.type"]
-    }
-
-    fn columns(&self) -> &'static [Column] {
-        COLUMNS
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {

@@ -16,7 +16,23 @@ pub(crate) const AGE: Column = column("Age", "string", descriptions::AGE).showin
 pub(crate) const CREATED_AT: Column =
     column("Created At", "date", descriptions::AGE).showing(Cell::Field("metadata.creationTimestamp"));
 
-const fn formatted(name: &'static str, kind: &'static str, format: &'static str, about: &'static str) -> Column {
+/// The names of the containers in `spec.template`.
+pub(crate) const CONTAINERS: Column = wide("Containers", "Names of each container in the template.")
+    .showing(Cell::Computed(|object, _| joined(&object["spec"]["template"]["spec"], "containers", "name").into()));
+/// Their images.
+pub(crate) const IMAGES: Column = wide("Images", "Images referenced by each container in the template.")
+    .showing(Cell::Computed(|object, _| joined(&object["spec"]["template"]["spec"], "containers", "image").into()));
+/// `spec.selector` in its query form.
+pub(crate) const SELECTOR: Cell =
+    Cell::Computed(|object, _| or(&selector(&object["spec"]["selector"]), "<none>").into());
+
+/// A column with a format.
+pub(crate) const fn formatted(
+    name: &'static str,
+    kind: &'static str,
+    format: &'static str,
+    about: &'static str,
+) -> Column {
     Column {
         name: Text::Borrowed(name),
         kind: Text::Borrowed(kind),
@@ -30,6 +46,11 @@ const fn formatted(name: &'static str, kind: &'static str, format: &'static str,
 /// A column that is always shown.
 pub(crate) const fn column(name: &'static str, kind: &'static str, description: &'static str) -> Column {
     formatted(name, kind, "", description)
+}
+
+/// A column of type `string` that is always shown.
+pub(crate) const fn text_column(name: &'static str, description: &'static str, cell: Cell) -> Column {
+    column(name, "string", description).showing(cell)
 }
 
 /// A column that `-o wide` shows.
@@ -72,12 +93,10 @@ pub(crate) fn or<'a>(text: &'a str, none: &'a str) -> &'a str {
     if text.is_empty() { none } else { text }
 }
 
-/// The names and the images of a pod spec's containers.
-pub(crate) fn containers(pod_spec: &Value) -> [Value; 2] {
-    ["name", "image"].map(|field| {
-        let cells: Vec<&str> = items(pod_spec, "containers").iter().map(|c| text(c, field)).collect();
-        cells.join(",").into()
-    })
+/// One field of each item of a list, parted by commas; the items themselves where `field` is empty.
+pub(crate) fn joined(value: &Value, list: &str, field: &str) -> String {
+    let cells = items(value, list).iter().map(|item| item.as_str().unwrap_or_else(|| text(item, field)));
+    cells.collect::<Vec<_>>().join(",")
 }
 
 /// A `metav1.LabelSelector` in its query form.

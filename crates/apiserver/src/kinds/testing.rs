@@ -6,7 +6,8 @@ use coracle_store::{Entry, Settlement, Store, StoreOptions, Transaction, View, W
 use serde_json::Value;
 
 use crate::ServerOptions;
-use crate::strategy::{Strategy, StrategyContext};
+use crate::rules::Rules;
+use crate::strategy::StrategyContext;
 
 /// A state to prepare writes against.
 pub(crate) struct World {
@@ -68,36 +69,31 @@ impl World {
     }
 
     /// Defaults and prepares a new object.
-    pub(crate) fn create(&mut self, strategy: &dyn Strategy, object: &mut Value) -> Result<(), Status> {
-        strategy.default(object);
-        self.context("", |context| strategy.prepare_create(context, object))
+    pub(crate) fn create(&mut self, rules: &Rules, object: &mut Value) -> Result<(), Status> {
+        rules.default(object);
+        self.context("", |context| rules.prepare_create(context, object))
     }
 
     /// Defaults and prepares an update.
     pub(crate) fn update(
         &mut self,
-        strategy: &dyn Strategy,
+        rules: &Rules,
         subresource: &str,
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
-        strategy.default(object);
-        self.context(subresource, |context| strategy.prepare_update(context, object, old))
+        rules.default(object);
+        self.context(subresource, |context| rules.prepare_update(context, object, old))
     }
 
     /// Asks whether an object may be deleted.
-    pub(crate) fn delete(&mut self, strategy: &dyn Strategy, object: &Value) -> Result<(), Status> {
-        self.context("", |context| strategy.validate_delete(context, object))
+    pub(crate) fn delete(&mut self, rules: &Rules, object: &Value) -> Result<(), Status> {
+        self.context("", |context| rules.validate_delete(context, object))
     }
 
     /// What is settled for a write.
-    pub(crate) fn settlements(
-        &mut self,
-        strategy: &dyn Strategy,
-        object: &Value,
-        old: Option<&Value>,
-    ) -> Vec<Settlement> {
-        self.context("", |context| strategy.settlements(context, object, old, 0))
+    pub(crate) fn settlements(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<Settlement> {
+        self.context("", |context| rules.settlements(context, object, old, 0))
     }
 }
 
@@ -113,10 +109,10 @@ pub(crate) fn texts(causes: Vec<Cause>) -> Vec<String> {
 
 /// The cells of an object's row, as many as there are columns.
 #[track_caller]
-pub(crate) fn cells(strategy: &dyn Strategy, object: &Value) -> Value {
+pub(crate) fn cells(rules: &Rules, object: &Value) -> Value {
     // As a Table reads it.
-    let object = strategy.row_fields().read(object.to_string().as_bytes()).unwrap();
-    let row = strategy.row(&object, now());
-    assert_eq!(row.cells.len(), strategy.columns().len(), "one cell a column");
+    let object = rules.row_fields.read(object.to_string().as_bytes()).unwrap();
+    let row = rules.row(&object, now());
+    assert_eq!(row.cells.len(), rules.columns.len(), "one cell a column");
     row.cells.into()
 }

@@ -179,7 +179,7 @@ fn check_field(field: &str, strategy: &Rules) -> Result<(), Status> {
     Err(Status::bad_request(if strategy.selectable.is_empty() {
         format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
     } else {
-        format!("field label not supported: {field}")
+        strategy.not_selectable.replace("{}", field)
     }))
 }
 

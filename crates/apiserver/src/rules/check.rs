@@ -1,10 +1,15 @@
 //! Checks of fields as data, and the one function that runs them. The messages are Kubernetes' own.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::Text;
 use crate::kinds::value::items;
 use crate::validation::field::{Causes, FieldPath, same};
+
+/// After so many causes the items of lists are no longer checked: a request of wrong items would get an answer of a hundred times its size.
+const CAUSES_MAX: usize = 1000;
 
 /// The checks of one field.
 #[derive(Clone, Debug)]
@@ -45,6 +50,16 @@ pub enum Check {
     Format(fn(&str) -> Vec<String>),
     /// Rules for the fields below this one.
     Fields(Vec<FieldRule>),
+    /// The same, for a new object only.
+    OnCreate(Vec<FieldRule>),
+    /// The same, for an update only.
+    OnUpdate(Vec<FieldRule>),
+    /// No two items of the list have the same text in this field, or are the same text where the name is empty. The cause names the item.
+    Unique(&'static str),
+    /// The same, with a cause that names the item's field.
+    UniqueField(&'static str),
+    /// A check of an update in code, with the new and the old value. Either may be null.
+    Change(fn(&Value, &Value, &FieldPath, &mut Causes)),
     /// A check in code.
     Code(fn(&Value, &FieldPath, &mut Causes)),
 }
@@ -78,6 +93,9 @@ fn descend(path: &str, checks: &[Check], value: &Value, old: Option<&Value>, at:
         return descend(rest, checks, &value[name], old.map(|old| &old[name]), &at.child(name), causes);
     };
     for (index, item) in items(value, list).iter().enumerate() {
+        if causes.len() >= CAUSES_MAX {
+            return;
+        }
         descend(rest, checks, item, old.and_then(|old| old[list].get(index)), &at.child(list).index(index), causes);
     }
 }
@@ -98,15 +116,28 @@ fn check_field(checks: &[Check], value: &Value, old: Option<&Value>, at: &FieldP
             (Check::Frozen(why), _, Some(old)) if !same(value, old) => causes.forbidden(at, why),
             (Check::Nonnegative, ..) => causes.nonnegative(at, value),
             (Check::Minimum(least, why), ..) if value.as_i64().is_some_and(|number| number < *least) => {
-                causes.invalid(at, value.clone(), why)
+                causes.invalid(at, value.clone(), why);
             }
             (Check::Maximum(most, why), ..) if value.as_i64().is_some_and(|number| number > *most) => {
-                causes.invalid(at, value.clone(), why)
+                causes.invalid(at, value.clone(), why);
             }
             (Check::MaxItems(most), ..) if count > *most => return causes.too_many(at, count, *most),
             (Check::MaxBytes(most), Value::String(text), _) if text.len() > *most => causes.too_long(at, *most),
             (Check::Format(errors), Value::String(text), _) => causes.invalid_each(at, text.as_str(), errors(text)),
-            (Check::Fields(rules), ..) => check(rules, value, old, at, causes),
+            (Check::Unique(key) | Check::UniqueField(key), Value::Array(list), _) => {
+                let mut seen = BTreeSet::new();
+                for (index, item) in list.iter().enumerate() {
+                    let text = if key.is_empty() { item } else { &item[*key] }.as_str().unwrap_or_default();
+                    if !seen.insert(text) && causes.len() < CAUSES_MAX {
+                        let at = at.index(index);
+                        causes.duplicate(&if matches!(one, Check::Unique(_)) { at } else { at.child(key) }, text);
+                    }
+                }
+            }
+            (Check::Change(code), _, Some(old)) => code(value, old, at, causes),
+            (Check::Fields(rules), ..) | (Check::OnCreate(rules), _, None) | (Check::OnUpdate(rules), _, Some(_)) => {
+                check(rules, value, old, at, causes);
+            }
             (Check::Code(code), ..) if !value.is_null() => code(value, at, causes),
             _ => {}
         }

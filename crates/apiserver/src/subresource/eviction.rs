@@ -1,11 +1,13 @@
 //! `pods/eviction`: a deletion that a disruption budget may refuse. There are no budgets yet, so none does.
 
 use coracle_api::Status;
-use serde_json::Value;
+use coracle_base::Now;
+use serde_json::{Value, json};
 
 use super::binding::success;
 use crate::context::{Context, Finish, Step};
 use crate::error::invalid_cause;
+use crate::kinds::value::{items, set};
 use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::verb::delete::{self, Plan};
 use crate::verb::get::existing;
@@ -33,4 +35,15 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
             Step::Propose(proposal)
         }
     })
+}
+
+/// Adds the condition by which a Job's pod failure policy tells an eviction from a failure.
+pub(crate) fn mark_disrupted(pod: &mut Value, now: Now) {
+    let mut conditions = items(&pod["status"], "conditions").to_vec();
+    conditions.retain(|condition| condition["type"] != "DisruptionTarget");
+    conditions.push(json!({
+        "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI", "message": "Eviction API: evicting",
+        "lastProbeTime": null, "lastTransitionTime": now.wall.rfc3339(),
+    }));
+    set(&mut pod["status"], "conditions", conditions);
 }

@@ -16,6 +16,12 @@ const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce
 
 /// Checks the template of a claim: of its metadata only labels and annotations may be set.
 pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Causes) {
+    check_template_metadata(template, path, causes);
+    check(&template["spec"], &path.child("spec"), causes);
+}
+
+/// Checks that the metadata of a template has valid labels and annotations, and nothing else.
+pub(crate) fn check_template_metadata(template: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("metadata");
     check_annotations(&template["metadata"]["annotations"], &at.child("annotations"), causes);
     check_labels(&template["metadata"]["labels"], &at.child("labels"), causes);
@@ -24,7 +30,6 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
             causes.forbidden(&at.child(field), "cannot be set");
         }
     }
-    check(&template["spec"], &path.child("spec"), causes);
 }
 
 /// Checks the spec of a claim.

@@ -97,6 +97,11 @@ impl Causes {
         self.push("FieldValueInvalid", format!("Invalid value: {}", value.into()), path, why.as_ref());
     }
 
+    /// `Invalid value: <why>`, where the value would say nothing.
+    pub fn invalid_without_value(&mut self, path: &FieldPath, why: &str) {
+        self.push("FieldValueInvalid", "Invalid value".into(), path, why);
+    }
+
     /// One `Invalid value` for each of the texts that a rule gave.
     pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, why: Vec<String>) {
         let value = value.into();

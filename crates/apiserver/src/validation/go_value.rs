@@ -55,13 +55,26 @@ fn write_struct(schema: &Schema, id: TypeId, value: &Value, out: &mut String) {
     let start = out.len();
     for field in ordered(of) {
         let member = value.get(&field.name).unwrap_or(&Value::Null);
+        // Go's types embed their metadata, so its fields stand beside the others.
+        if let (Shape::Object(id), "metadata") = (&field.shape, field.name.as_str()) {
+            let mut embedded = String::new();
+            write_struct(schema, *id, member, &mut embedded);
+            out.push_str(&embedded[1..embedded.len() - 1]);
+            continue;
+        }
         if published && member.is_null() && field.omit_empty {
             continue;
         }
         if out.len() > start {
             out.push(',');
         }
-        let name = if published { field.name.clone() } else { go_name(&field.name) };
+        let name = if published {
+            field.name.clone()
+        } else if of.name.ends_with(".DeviceAttribute") {
+            attribute_name(&field.name)
+        } else {
+            go_name(&field.name)
+        };
         write!(out, "{}:", Value::from(name)).expect("a text is written to memory");
         write_value(schema, &field.shape, member, field.pointer, out);
     }
@@ -72,7 +85,7 @@ fn ordered(of: &Type) -> Vec<&Field> {
     let mut fields: Vec<&Field> = of.fields.values().collect();
     match ORDERS.iter().find(|(name, _)| *name == of.name) {
         Some((_, order)) => fields.sort_by_key(|field| order.iter().position(|name| *name == field.name)),
-        None => fields.sort_by_key(|field| field.proto_number),
+        None => fields.sort_by_key(|field| (field.proto_number == 0, field.proto_number)),
     }
     fields
 }
@@ -98,10 +111,23 @@ fn write_value(schema: &Schema, shape: &Shape, value: &Value, pointer: bool, out
     }
 }
 
+/// The Go name of a field of a DeviceAttribute: `int` is `IntValue`, `ints` is `IntValues`.
+fn attribute_name(name: &str) -> String {
+    name.strip_suffix('s').map_or_else(|| go_name(name) + "Value", |one| go_name(one) + "Values")
+}
+
 /// The Go name of a field: `selector` is `Selector`, `apiVersion` is `APIVersion`.
 fn go_name(name: &str) -> String {
-    const SHORT: [(&str, &str); 6] =
-        [("api", "API"), ("uid", "UID"), ("seLinux", "SELinux"), ("fs", "FS"), ("ip", "IP"), ("dns", "DNS")];
+    const SHORT: [(&str, &str); 8] = [
+        ("cel", "CEL"),
+        ("cidrs", "CIDRs"),
+        ("api", "API"),
+        ("uid", "UID"),
+        ("seLinux", "SELinux"),
+        ("fs", "FS"),
+        ("ip", "IP"),
+        ("dns", "DNS"),
+    ];
     for (start, go) in SHORT {
         if let Some(rest) = name.strip_prefix(start).filter(|rest| !rest.starts_with(|c: char| c.is_ascii_lowercase()))
         {

@@ -14,13 +14,26 @@ const WRONG_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001
 /// Checks that a text is an address that every program reads alike.
 pub(crate) fn check_ip(value: &Value, path: &FieldPath, causes: &mut Causes) {
     let text = value.as_str().unwrap_or_default();
+    if let Err(why) = strict_ip(text) {
+        causes.invalid(path, text, why);
+    }
+}
+
+fn strict_ip(text: &str) -> Result<IpAddr, &'static str> {
     match text.parse::<IpAddr>() {
-        Ok(IpAddr::V6(ip)) if ip.to_ipv4_mapped().is_some() => {
-            causes.invalid(path, text, "must not be an IPv4-mapped IPv6 address");
-        }
-        Ok(_) => {}
-        Err(_) if address(text).is_some() => causes.invalid(path, text, "must not have leading 0s"),
-        Err(_) => causes.invalid(path, text, WRONG_IP),
+        Ok(IpAddr::V6(ip)) if ip.to_ipv4_mapped().is_some() => Err("must not be an IPv4-mapped IPv6 address"),
+        Ok(ip) => Ok(ip),
+        Err(_) if address(text).is_some() => Err("must not have leading 0s"),
+        Err(_) => Err(WRONG_IP),
+    }
+}
+
+/// The errors of an address that must have its canonical form.
+pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
+    match strict_ip(text).map(|ip| ip.to_string()) {
+        Ok(canonical) if canonical == text => Vec::new(),
+        Ok(canonical) => vec![format!("must be in canonical form ({canonical:?})")],
+        Err(why) => vec![why.to_owned()],
     }
 }
 

@@ -115,7 +115,7 @@ fn check_weight(term: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_node_selector(selector: &Value, path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_node_selector(selector: &Value, path: &FieldPath, causes: &mut Causes) {
     let (terms, path) = (items(selector, "nodeSelectorTerms"), path.child("nodeSelectorTerms"));
     if terms.is_empty() {
         causes.required(&path, "must have at least one node selector term");

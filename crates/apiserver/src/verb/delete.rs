@@ -16,12 +16,17 @@ use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::DeleteOptions;
 use crate::verb::create::{metadata_of, put, value_of};
 use crate::verb::get::existing;
-use crate::{admission, decode, kind_rules};
+use crate::{admission, decode};
 
 /// Deletes the object that the path names.
 pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
     let body = decode::delete_options(context)?;
     let options = DeleteOptions::parse(context.request, body.as_ref())?;
+    if options.propagation.is_none() && context.resource.group_resource == coracle_api::resources::JOBS {
+        let warning = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
+                       or set propagationPolicy=Orphan to suppress this warning";
+        context.warnings.push(warning.to_owned());
+    }
     let object = existing(context)?;
     match plan(context, object, &options)? {
         Plan::Write(proposal) => Ok(Step::Propose(proposal)),
@@ -57,7 +62,10 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     if grace == Grace::Pending {
         return Ok(Plan::Answer(context.presenter().object(200, object)));
     }
-    let orphans = kind_rules::orphans_by_default(context.resource);
+    let orphans = context.strategy.orphans_by_default;
+    if context.path.subresource == "eviction" {
+        crate::subresource::eviction::mark_disrupted(&mut value, context.now);
+    }
     let held = finalizers::for_collection(&mut value, options, orphans);
     if held && grace == Grace::None {
         grace::mark(context.now, &mut value, 0);
@@ -77,7 +85,7 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     let (write, finish) = if kept {
         let code = if options.orphan_false { 202 } else { 200 };
         (put(strategy, &key, value)?.writes, Finish::Written { code, write: 0, shape: Shape::Object })
-    } else if kind_rules::returns_deleted(context.resource) {
+    } else if context.strategy.returns_deleted {
         (vec![Write::Delete { key: key.clone() }], Finish::Removed(Box::new(value)))
     } else {
         (vec![Write::Delete { key: key.clone() }], Finish::Answer(success(context, object)))
@@ -88,11 +96,7 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
 }
 
 fn gone(context: &Context<'_>, object: &Arc<Object>, value: &Value) -> Response {
-    if kind_rules::returns_deleted(context.resource) {
-        context.presenter().unstored(200, value)
-    } else {
-        success(context, object)
-    }
+    if context.strategy.returns_deleted { context.presenter().unstored(200, value) } else { success(context, object) }
 }
 
 /// `Status` with success, naming what is gone.

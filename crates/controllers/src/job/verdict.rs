@@ -64,6 +64,13 @@ impl Verdict {
     }
 }
 
+/// The reason of a failed Job's Event. A client may have written the condition with a reason of its own.
+pub(super) fn event_reason(reason: &str) -> &'static str {
+    let known =
+        ["PodFailurePolicy", "BackoffLimitExceeded", "DeadlineExceeded", "MaxFailedIndexesExceeded", "FailedIndexes"];
+    known.into_iter().find(|known| *known == reason).unwrap_or("Failed")
+}
+
 /// When `activeDeadlineSeconds` runs out. A suspended Job has no deadline.
 pub(super) fn deadline(job: &Value) -> Option<Timestamp> {
     let seconds = job["spec"]["activeDeadlineSeconds"].as_u64().filter(|_| job["spec"]["suspend"] != true)?;

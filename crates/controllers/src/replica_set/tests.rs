@@ -123,7 +123,7 @@ fn a_thousand_pods_take_few_rounds() {
 /// Lets every pod that is there fail, as a node does that has no place for it; how many there were.
 fn refuse_pods(h: &mut Harness) -> usize {
     let view = h.world.view();
-    let is_new = |pod: &&std::sync::Arc<Object>| pod.value(None)["status"]["phase"].is_null();
+    let is_new = |pod: &&std::sync::Arc<coracle_api::Object>| pod.value(None)["status"]["phase"].is_null();
     let new: Vec<String> = view.list(&PODS, None).filter(is_new).map(|pod| pod.key().name.to_string()).collect();
     for name in &new {
         h.apply(&format!("pod/{name} phase=Failed"));

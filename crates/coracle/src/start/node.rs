@@ -18,6 +18,7 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<(), Error>
     let (sender, news) = mpsc::unbounded_channel();
     let nodes = NodeLoop::new(Arc::clone(&member.process), sender.clone(), news, options.scripts.clone());
     member.spawn("the node", nodes.run());
+    member.spawn("the signer of certificates", crate::signer::run(Arc::clone(&member.process)));
     if options.nodes.unwrap_or(usize::from(options.clock == ClusterClock::System)) > 0 {
         let joining = join(site, member, &sender).await?;
         let _ = sender.send(News::Join(Box::new(joining)));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::super::table::{AGE, NAME, age, column, name, or, wide};
 use super::super::value::{items, text};
 use super::super::{descriptions, table};
-use crate::strategy::{Column, Row};
+use crate::rules::{Column, Row};
 
 pub(super) const COLUMNS: &[Column] = &[
     NAME,
@@ -263,12 +263,12 @@ fn ending(terminated: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::pod::PodStrategy;
+    use crate::kinds::pod::rules;
     use crate::kinds::testing::{cells, now};
 
     /// READY, STATUS and RESTARTS of a pod.
     fn shown(pod: &Value) -> [String; 3] {
-        let cells = cells(&PodStrategy, pod);
+        let cells = cells(&rules(), pod);
         [1, 2, 3].map(|index| cells[index].as_str().unwrap().to_owned())
     }
 
@@ -372,7 +372,7 @@ mod tests {
     fn the_wide_cells_are_none_or_what_is_known() {
         let mut pod = pod(json!({"phase": "Succeeded"}));
         let none = json!(["<none>", "<none>", "<none>", "<none>"]);
-        assert_eq!(cells(&PodStrategy, &pod).as_array().unwrap()[5..], none.as_array().unwrap()[..]);
+        assert_eq!(cells(&rules(), &pod).as_array().unwrap()[5..], none.as_array().unwrap()[..]);
         let condition = json!({"type": "Completed", "status": "True", "reason": "Succeeded", "message": "The pod has completed successfully."});
         assert_eq!(row(&pod, now()).conditions, [condition]);
         pod["spec"]["readinessGates"] = json!([{"conditionType": "a"}, {"conditionType": "b"}]);
@@ -380,6 +380,6 @@ mod tests {
         pod["status"]["podIPs"] = json!([{"ip": "10.42.0.2"}]);
         pod["status"]["conditions"] = json!([{"type": "a", "status": "True"}]);
         let known = json!(["10.42.0.2", "n", "<none>", "1/2"]);
-        assert_eq!(cells(&PodStrategy, &pod).as_array().unwrap()[5..], known.as_array().unwrap()[..]);
+        assert_eq!(cells(&rules(), &pod).as_array().unwrap()[5..], known.as_array().unwrap()[..]);
     }
 }

@@ -1,9 +1,8 @@
 use coracle_api::resources;
 use serde_json::{Value, json};
 
-use super::PodStrategy;
+use super::{SELECTABLE, rules};
 use crate::kinds::testing::{World, texts};
-use crate::strategy::Strategy;
 
 fn account(extra: &Value) -> Value {
     let mut account = json!({"metadata": {"name": "default", "namespace": "default"}});
@@ -22,13 +21,13 @@ fn bare() -> Value {
 
 #[track_caller]
 fn created(mut world: World, mut pod: Value) -> Value {
-    world.create(&PodStrategy, &mut pod).unwrap();
+    world.create(&rules(), &mut pod).unwrap();
     pod
 }
 
 #[track_caller]
 fn refused(mut world: World, mut pod: Value) -> String {
-    world.create(&PodStrategy, &mut pod).unwrap_err().message
+    world.create(&rules(), &mut pod).unwrap_err().message
 }
 
 #[test]
@@ -45,9 +44,9 @@ fn a_new_pod_is_the_recorded_one() {
     .unwrap();
     assert_eq!(pod["spec"], recorded);
     assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
-    assert!(PodStrategy.validate(&pod, None, "").is_empty());
+    assert!(rules().validate(&pod, None, "").is_empty());
     let again = pod.clone();
-    PodStrategy.default(&mut pod);
+    rules().default(&mut pod);
     assert_eq!(pod, again);
 }
 
@@ -131,8 +130,8 @@ fn only_a_few_fields_of_a_pod_may_change() {
     let change = |edit: &dyn Fn(&mut Value)| {
         let mut new = old.clone();
         edit(&mut new);
-        world().update(&PodStrategy, "", &mut new, &old).unwrap();
-        texts(PodStrategy.validate(&new, Some(&old), ""))
+        world().update(&rules(), "", &mut new, &old).unwrap();
+        texts(rules().validate(&new, Some(&old), ""))
     };
     let wrong = change(&|pod| pod["spec"]["hostNetwork"] = true.into());
     let start = "spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`,\
@@ -166,14 +165,14 @@ fn a_status_keeps_the_spec_and_the_class() {
     let mut new = old.clone();
     new["spec"] = json!({});
     new["status"] = json!({"phase": "Running"});
-    world().update(&PodStrategy, "status", &mut new, &old).unwrap();
+    world().update(&rules(), "status", &mut new, &old).unwrap();
     assert_eq!(new["spec"], old["spec"]);
     assert_eq!(new["status"], json!({"phase": "Running", "qosClass": "BestEffort"}));
-    assert!(PodStrategy.validate(&new, Some(&old), "status").is_empty());
+    assert!(rules().validate(&new, Some(&old), "status").is_empty());
     let mut other = new.clone();
     other["status"]["qosClass"] = "Burstable".into();
     assert_eq!(
-        texts(PodStrategy.validate(&other, Some(&old), "status")),
+        texts(rules().validate(&other, Some(&old), "status")),
         ["status.qosClass: Invalid value: \"Burstable\": field is immutable"]
     );
 }
@@ -184,7 +183,7 @@ fn a_container_that_is_not_restarted_stays_ended() {
     let pod = |state: Value| json!({"spec": {"restartPolicy": "Never"}, "status": status(state)});
     let (old, new) = (pod(json!({"terminated": {"exitCode": 1}})), pod(json!({"running": {}})));
     assert_eq!(
-        texts(PodStrategy.validate(&new, Some(&old), "status")),
+        texts(rules().validate(&new, Some(&old), "status")),
         ["status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state"]
     );
 }
@@ -195,8 +194,8 @@ fn ephemeral_containers_are_added_and_stay_as_they_are() {
     let with = |old: &Value, containers: Value| {
         let mut new = old.clone();
         new["spec"]["ephemeralContainers"] = containers;
-        world().update(&PodStrategy, "ephemeralcontainers", &mut new, old).unwrap();
-        (texts(PodStrategy.validate(&new, Some(old), "ephemeralcontainers")), new)
+        world().update(&rules(), "ephemeralcontainers", &mut new, old).unwrap();
+        (texts(rules().validate(&new, Some(old), "ephemeralcontainers")), new)
     };
     let (wrong, pod) = with(&created(world(), bare()), json!([debugger("tool")]));
     assert_eq!(wrong, [""; 0]);
@@ -221,15 +220,15 @@ fn binding_changes_no_generation_and_a_new_image_does() {
     let old = created(world(), bare());
     let mut bound = old.clone();
     bound["spec"]["nodeName"] = "n".into();
-    assert!(!PodStrategy.generation_changed(&bound, &old));
+    assert!(!rules().generation_changed(&bound, &old));
     bound["spec"]["containers"][0]["image"] = "other".into();
-    assert!(PodStrategy.generation_changed(&bound, &old));
+    assert!(rules().generation_changed(&bound, &old));
 }
 
 #[test]
 fn every_selectable_field_has_a_value() {
-    let attributes = PodStrategy.attributes(&created(world(), bare()));
+    let attributes = rules().attributes(&created(world(), bare()));
     let names: Vec<&str> = attributes.keys().map(String::as_str).collect();
-    assert_eq!(names, PodStrategy.selectable_fields());
+    assert_eq!(names, SELECTABLE);
     assert_eq!((&*attributes["status.phase"], &*attributes["spec.hostNetwork"]), ("Pending", "false"));
 }

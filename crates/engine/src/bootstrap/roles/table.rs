@@ -101,6 +101,7 @@ const EDIT: &[Rule] = &[
     On(WRITE, "policy", "poddisruptionbudgets"),
     On(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
     On(READ_WRITE, "coordination.k8s.io", "leases"),
+    On(WRITE, "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
 ];
 
 const VIEW: &[Rule] = &[
@@ -134,6 +135,7 @@ const VIEW: &[Rule] = &[
     ),
     On(READ, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
     On(READ, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
+    On(READ, "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaimtemplates"),
 ];
 
 /// The ClusterRoleBindings, each of the role of its own name, and the groups that they bind to it.

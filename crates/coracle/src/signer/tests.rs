@@ -1,0 +1,94 @@
+use coracle_api::ObjectKey;
+use rcgen::{CertificateParams, DnType};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+
+use super::*;
+use crate::{Cluster, tls};
+
+const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+
+/// A request for a user in one or two groups.
+fn request(user: &str, groups: &[&str], hosts: &[&str]) -> rcgen::CertificateSigningRequest {
+    let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();
+    params.distinguished_name = tls::name(user, None);
+    for (name, group) in [DnType::OrganizationName, DnType::CustomDnType(vec![2, 5, 4, 10])].into_iter().zip(groups) {
+        params.distinguished_name.push(name, *group);
+    }
+    params.serialize_request(&tls::new_key().unwrap()).unwrap()
+}
+
+/// Creates and approves a request of jane's. Returns the status that the signer writes, or the code of the refusal.
+async fn approved(process: &Process, name: &str, groups: &[&str], usage: &str) -> Result<Value, u16> {
+    let pem = BASE64_STANDARD.encode(request("jane", groups, &["jane.example"]).pem().unwrap());
+    let object = json!({
+        "metadata": {"name": name},
+        "spec": {"request": pem, "signerName": CLIENT, "usages": [usage, "digital signature"], "expirationSeconds": 3600},
+        "status": {"conditions": [{"type": "Approved", "status": "True"}]},
+    });
+    for (method, path) in [(Method::Post, REQUESTS.to_owned()), (Method::Put, format!("{REQUESTS}/{name}/approval"))] {
+        let code =
+            process.respond(Request::new(method, path, UserInfo::admin("admin")).json(object.clone())).await.status;
+        if code >= 300 {
+            return Err(code);
+        }
+    }
+    let key = ObjectKey::new(CERTIFICATE_SIGNING_REQUESTS, "", name);
+    let status = |view: &coracle_store::View| view.object(&key).unwrap().value(None)["status"].take();
+    let is_answered = |status: Value| status["certificate"].is_string() || status["conditions"][1].is_object();
+    Ok(status(&process.views.clone().wait_for(|view| is_answered(status(view))).await.unwrap()))
+}
+
+#[tokio::test]
+async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with_all_its_groups() {
+    let cluster = Cluster::builder().nodes(0).start().await.unwrap();
+    let process = cluster.process();
+    let status = approved(&process, "jane", &["dev", "ops"], "client auth").await.unwrap();
+    let pem = BASE64_STANDARD.decode(status["certificate"].as_str().unwrap()).unwrap();
+    let der = CertificateDer::from_pem_slice(&pem).unwrap();
+    let roots = process.access.authority.roots().unwrap();
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, tls::provider()).build().unwrap();
+    let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + seconds));
+    verifier.verify_client_cert(&der, &[], after(0)).unwrap();
+    verifier.verify_client_cert(&der, &[], after(3601)).unwrap_err();
+    assert_eq!(tls::user_of(&der).unwrap().groups, ["dev", "ops", "system:authenticated"]);
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der).unwrap();
+    assert_eq!(
+        parsed.subject_alternative_name().unwrap().unwrap().value.general_names,
+        [GeneralName::DNSName("jane.example")]
+    );
+    assert!(parsed.key_usage().unwrap().unwrap().value.digital_signature() && !parsed.is_ca());
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_client_signer_makes_no_master_and_no_authority() {
+    let cluster = Cluster::builder().nodes(0).start().await.unwrap();
+    assert_eq!(approved(&cluster.process(), "a", &["dev", "system:masters"], "client auth").await, Err(403));
+    let status = approved(&cluster.process(), "b", &[], "cert sign").await.unwrap();
+    assert_eq!(status["conditions"][1]["message"], "invalid usage for client certificate: cert sign");
+    cluster.shutdown().await;
+}
+
+#[test]
+fn the_kubelet_signers_sign_for_nodes_only() {
+    let allows = |signer, user, groups: &[&str], hosts: &[&str], usage| {
+        check(signer, &parse(request(user, groups, hosts).der()).unwrap(), &[usage, "digital signature"]).is_ok()
+    };
+    let (node, nodes) = ("system:node:a", "system:nodes");
+    assert!(allows(KUBELET_CLIENT, node, &[nodes], &[], "client auth"));
+    assert!(!allows(KUBELET_CLIENT, "jane", &[nodes], &[], "client auth"));
+    assert!(!allows(KUBELET_CLIENT, node, &[nodes, "system:masters"], &[], "client auth"));
+    assert!(!allows(KUBELET_CLIENT, node, &[nodes], &["a"], "client auth"));
+    assert!(allows(KUBELET_SERVING, node, &[nodes], &["a"], "server auth"));
+    assert!(!allows(KUBELET_SERVING, node, &[nodes], &[], "server auth"));
+    assert!(!allows(KUBELET_SERVING, node, &[nodes], &["a"], "client auth"));
+}
+
+#[test]
+fn a_request_with_a_wrong_signature_is_refused() {
+    let mut der = request("jane", &[], &[]).der().to_vec();
+    *der.last_mut().unwrap() ^= 1;
+    parse(&der).unwrap_err();
+}
