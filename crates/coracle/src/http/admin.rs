@@ -253,7 +253,7 @@ async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> 
     }
     let shutdown = http::Request::post("/coracle/v1/shutdown").body(());
     let (mut parts, ()) = shutdown.map_err(|error| Status::internal(error.to_string()))?.into_parts();
-    network.pass_on(member.id, user, &mut parts, Body::empty()).await
+    network.pass_on(member.id, user, &mut parts, Body::empty(), None).await
 }
 
 /// Has the program do something with a member of its own.
