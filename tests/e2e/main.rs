@@ -20,6 +20,7 @@ mod containers;
 mod disk;
 mod endurance;
 mod engines;
+mod extensions;
 mod graceful;
 mod guest_sockets;
 mod guide;
@@ -62,6 +63,7 @@ fn main() -> ExitCode {
         containers::TESTS,
         disk::TESTS,
         engines::TESTS,
+        extensions::TESTS,
         graceful::TESTS,
         guest_sockets::TESTS,
         guide::TESTS,

@@ -16,6 +16,7 @@ mod placement;
 mod rollouts;
 mod scale;
 mod swarm;
+mod webhooks;
 
 use std::time::Duration;
 

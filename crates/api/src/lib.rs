@@ -8,6 +8,7 @@
 pub mod apply;
 mod canonical;
 pub mod decode;
+mod endpoint;
 pub mod events;
 mod fields;
 mod go_json;
@@ -30,6 +31,7 @@ mod status;
 pub mod yaml;
 
 pub use canonical::{canonical_json, write_canonical_json};
+pub use endpoint::Endpoint;
 pub use fields::Fields;
 pub use key::{GroupResource, GroupVersion, Gvk, ObjectKey, Revision, Uid};
 pub use metadata::{Metadata, OwnerReference};

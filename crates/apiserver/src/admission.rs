@@ -4,20 +4,27 @@
 //! configuration pays a few counts for a write and copies nothing. Reviews are not admitted: the server never stores them.
 
 pub(crate) mod attributes;
+pub(crate) mod conditions;
 mod connect;
 pub(crate) mod matching;
 mod reinvocation;
+pub(crate) mod webhooks;
 
-use coracle_api::{GroupResource, Status};
+use coracle_api::{GroupResource, Status, resources};
 use serde_json::Value;
 
 pub(crate) use self::attributes::{Attributes, Operation};
 pub(crate) use self::connect::connect;
 pub(crate) use self::reinvocation::Reinvocation;
+use crate::authorize::may_do_everything;
 use crate::context::Context;
 
 /// The group of the kinds that configure admission.
 const GROUP: &str = "admissionregistration.k8s.io";
+/// The user under which the control plane writes the objects that every cluster has.
+pub(crate) const SERVER: &str = "system:apiserver";
+/// How the names begin under which members write join tokens and remove each other.
+const MEMBERS: &str = "system:coracle:";
 /// How the keys of the audit annotations with the patches of webhooks begin.
 pub(crate) const PATCH_ANNOTATION: &str = "patch.webhook.admission.k8s.io";
 
@@ -27,18 +34,21 @@ type Mutator = fn(&mut Context<'_>, &mut Attributes, &mut Reinvocation) -> Resul
 type Validator = fn(&mut Context<'_>, &Attributes) -> Result<(), Status>;
 
 /// The mutating chain, policies before webhooks. A link runs only while its resource has objects.
-const MUTATORS: &[(GroupResource, Mutator)] = &[];
+const MUTATORS: &[(GroupResource, Mutator)] = &[(resources::MUTATING_WEBHOOK_CONFIGURATIONS, webhooks::mutate)];
 
 /// The validating chain, policies before webhooks. A link runs only while its resource has objects.
-const VALIDATORS: &[(GroupResource, Validator)] = &[];
+const VALIDATORS: &[(GroupResource, Validator)] = &[(resources::VALIDATING_WEBHOOK_CONFIGURATIONS, webhooks::validate)];
 
 fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
     context.view.count(resource, None) > 0
 }
 
-/// Whether the request passes by all links. An administrator can always mend or delete a broken configuration.
+/// Whether the request passes by all links. An administrator can always mend or delete a broken configuration,
+/// and the bootstrap and the members never depend on a pod.
 fn is_exempt(context: &Context<'_>) -> bool {
-    context.path.group == GROUP
+    let user = &context.request.user;
+    let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && may_do_everything(user);
+    is_own || context.path.group == GROUP
 }
 
 /// Whether any link may change the objects of this request.

@@ -4,6 +4,7 @@
 //! nothing here reads a request's path or answers one.
 
 mod addresses;
+mod api_service;
 mod config_map;
 mod controller_revision;
 mod csi;
@@ -39,6 +40,7 @@ pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod value;
+mod webhook_configuration;
 
 use std::sync::{Arc, LazyLock};
 
@@ -73,6 +75,11 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("apps", "deployments") => once!(deployment::rules()),
         ("apps", "replicasets") => once!(replica_set::rules()),
         ("autoscaling", "scales") => once!(scale::rules()),
+        ("admissionregistration.k8s.io", "mutatingwebhookconfigurations") => once!(webhook_configuration::mutating()),
+        ("admissionregistration.k8s.io", "validatingwebhookconfigurations") => {
+            once!(webhook_configuration::validating())
+        }
+        ("apiregistration.k8s.io", "apiservices") => once!(api_service::rules()),
         ("coordination.k8s.io", "leases") => once!(lease::rules()),
         ("discovery.k8s.io", "endpointslices") => once!(endpoint_slice::rules()),
         ("metrics.k8s.io", "nodes") => once!(metrics::node_rules()),

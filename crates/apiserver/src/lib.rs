@@ -8,6 +8,7 @@
 //! the current view whenever [`coracle_store::View::last_change`] of its resource has moved, or the time it named has come.
 
 mod admission;
+pub mod aggregator;
 mod answer;
 pub mod audit;
 mod authorize;
@@ -54,4 +55,4 @@ pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
 pub use options::{ServerOptions, X509Parser};
 pub use watcher::{WatchPoll, Watcher};
-pub use webhook::{ClientConfig, Endpoint, WebhookCall, WebhookOutcome, WebhookScript};
+pub use webhook::{ClientConfig, WebhookCall, WebhookOutcome, WebhookScript};

@@ -150,6 +150,15 @@ pub enum TunnelSpec {
         /// Which streams the client wants.
         streams: SessionStreams,
     },
+    /// The request itself, passed on to an aggregated API server.
+    Aggregated {
+        /// The server.
+        backend: crate::aggregator::Backend,
+        /// The user to name to it, after impersonation.
+        user: Box<coracle_api::UserInfo>,
+        /// The body of the request.
+        body: bytes::Bytes,
+    },
     /// An HTTP request passed on to a pod or a service.
     Proxy {
         /// Namespace.

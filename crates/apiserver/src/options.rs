@@ -27,6 +27,10 @@ pub struct ServerOptions {
     pub ca_certificate: String,
     /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a CertificateSigningRequest.
     pub x509: Option<X509Parser>,
+    /// The authority that signs the front proxy's certificate, PEM. Empty where the driver reaches no aggregated API server.
+    pub front_proxy_ca_certificate: String,
+    /// The discovery documents of aggregated API servers.
+    pub documents: Arc<crate::aggregator::Documents>,
     /// The public keys of the cluster's ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
     /// The address that clients reach the server by, as `host:port`, for discovery.
@@ -58,6 +62,8 @@ impl Default for ServerOptions {
             max_body: 3 << 20,
             ca_certificate: String::new(),
             x509: None,
+            front_proxy_ca_certificate: String::new(),
+            documents: Arc::default(),
             token_keys: r#"{"keys":[]}"#.into(),
             advertise: "127.0.0.1:6443".into(),
             authorizer: Arc::default(),

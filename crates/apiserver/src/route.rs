@@ -12,7 +12,10 @@ use crate::request::path::{self, ResourcePath, Target};
 use crate::request::{Verb, method_word};
 use crate::rules::Rules;
 use crate::webhook::Calls;
-use crate::{Heartbeats, ServerOptions, discovery, health, kinds, metrics, openapi, openid, review, subresource, verb};
+use crate::{
+    Heartbeats, ServerOptions, aggregator, discovery, health, kinds, metrics, openapi, openid, review, subresource,
+    verb,
+};
 
 /// What a run of a request may look at.
 #[derive(Debug)]
@@ -99,6 +102,9 @@ pub(crate) fn run(run: &mut Run<'_>) -> Result<(Step, Option<Routed>), Status> {
             let (verb, path) = (method_word(run.request.method), run.request.path.as_str());
             let access = Access::of(run.options, run.view);
             access.check(&run.request.user, &Attributes::Path { verb, path })?;
+            if let Some(step) = aggregator::pass_on(run)? {
+                return Ok((step, None));
+            }
             Ok((Step::Respond(without_resource(run)?), None))
         }
         Target::Resource(path) => resource(run, path),
@@ -115,12 +121,15 @@ fn without_resource(run: &Run<'_>) -> Result<Response, Status> {
     if run.request.path.starts_with("/openapi/") {
         return openapi::answer(run.options, run.request);
     }
-    discovery::answer(run.options, run.registry, run.request)
+    aggregator::merged(run, &|request| discovery::answer(run.options, run.registry, request))
 }
 
 fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Routed>), Status> {
     let Some(verb) = Verb::of(run.request, &path) else { return Err(Status::method_not_allowed()) };
     authorize(Access::of(run.options, run.view), &run.request.user, run.request, &path, verb)?;
+    if let Some(step) = aggregator::pass_on(run)? {
+        return Ok((step, None));
+    }
     if let Some(answer) = review::answer(run, &path, verb) {
         return Ok((answer?, None));
     }

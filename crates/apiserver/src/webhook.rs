@@ -15,7 +15,7 @@ use coracle_api::{Response, Status};
 use coracle_base::Rng;
 use serde_json::Value;
 
-pub use self::client::{ClientConfig, Endpoint};
+pub use self::client::ClientConfig;
 pub(crate) use self::client::{check_client_config, default_client_config};
 pub use self::script::WebhookScript;
 

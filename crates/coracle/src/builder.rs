@@ -53,6 +53,7 @@ pub struct ClusterBuilder {
     pub(crate) nodes: Option<usize>,
     pub(crate) fake_nodes: usize,
     pub(crate) scripts: BTreeMap<String, Script>,
+    pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) key_dir: Option<PathBuf>,
     pub(crate) listen: Option<SocketAddr>,
@@ -186,6 +187,14 @@ impl ClusterBuilder {
     #[must_use]
     pub fn script(mut self, image: impl Into<String>, script: Script) -> Self {
         self.scripts.insert(image.into(), script);
+        self
+    }
+
+    /// The script answers the calls of the webhook with this name, so that a test needs no server and no certificate. A webhook
+    /// configuration still says which requests it gets. A conversion webhook has the name of its CustomResourceDefinition.
+    #[must_use]
+    pub fn webhook(mut self, name: impl Into<String>, script: crate::WebhookScript) -> Self {
+        self.webhooks.insert(name.into(), script);
         self
     }
 

@@ -131,6 +131,7 @@ impl Cluster {
         if let Some((listener, address)) = listener {
             member.serve(&self.site, listener, address)?;
         }
+        member.spawn("the checks of APIServices", crate::extensions::availability::check(Arc::clone(&member.process)));
         if let Some(own) = data_plane::start(&self.site, member).await? {
             *self.dns_address.lock().expect(UNBROKEN) = Some(own);
         }

@@ -131,7 +131,7 @@ async fn answer(
     audited: &mut Audited,
 ) -> Result<Response<Body>, Status> {
     let counted = parts.extensions.get::<Outside>().is_some() && !is_always_answered(&path);
-    let turn = if counted { Some(process.access.requests.take(&user.name).await?) } else { None };
+    let mut turn = if counted { Some(process.access.requests.take(&user.name).await?) } else { None };
     let client = user.name.clone();
     if path == "/metrics" || path.starts_with("/coracle/") {
         return admin::serve(process, parts, &path, &user, body).await;
@@ -166,7 +166,7 @@ async fn answer(
     }
     audited.arrived(&request);
     let head = request.method == Method::Head;
-    let answer = match process.answer(request).await {
+    let answer = match process.answer(request, turn.as_mut()).await {
         Answer::List(listing) if audited.keeps_answers() => Answer::Response(listing.into_response()),
         answer => answer,
     };
@@ -198,8 +198,11 @@ async fn answer(
                 network.pass_on(member, &user, parts, passed_on, place.clone()).await?
             } else {
                 // What asks for a WebSocket with a pod is the pod's to answer.
-                let websocket =
-                    if let TunnelSpec::Proxy { .. } = tunnel { None } else { websocket::asked(parts).await? };
+                let websocket = if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
+                    None
+                } else {
+                    websocket::asked(parts).await?
+                };
                 tunnel::respond(process, tunnel, websocket, (parts, place.clone()), passed_on).await?
             };
             Ok(response.map(|body| body::holding(body, place)))
@@ -397,6 +400,25 @@ mod tests {
         assert_eq!(other("/api/v1/configmaps?watch=1").await.status(), 200);
         let zero = Cluster::builder().limits(Limits { streams: 0, ..Limits::default() }).start().await.unwrap_err();
         assert_eq!(zero.to_string(), "a limit of zero would shut everybody out");
+        cluster.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_wait_for_a_webhook_leave_their_turns_to_others_and_are_bounded() {
+        let hanging = crate::WebhookScript::allow().after(std::time::Duration::from_hours(1));
+        let builder = Cluster::builder().clock(crate::ClusterClock::Virtual).limits(narrow());
+        let cluster = builder.webhook("a.example.com", hanging).start().await.unwrap();
+        let configuration = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: a},
+            webhooks: [{name: a.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: 'https://a'},
+            rules: [{operations: [CONNECT], apiGroups: [''], apiVersions: [v1], resources: [pods/exec]}]}]}";
+        cluster.apply(configuration).await.unwrap();
+        let (ask, began) = (outside(&cluster, "jane"), cluster.now());
+        let execs = (0..13).map(|_| ask("/api/v1/namespaces/default/pods/web/exec"));
+        let (first, _, waiting) = futures_util::future::select_all(execs).await;
+        assert_eq!(first.status(), 429);
+        assert_eq!(ask("/api/v1/namespaces/default").await.status(), 200);
+        assert_eq!(cluster.now(), began);
+        assert!(futures_util::future::join_all(waiting).await.iter().all(|answer| answer.status() == 500));
         cluster.shutdown().await;
     }
 

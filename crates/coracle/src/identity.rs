@@ -30,7 +30,7 @@ const PEERS: &str = "coracle-peer-ca";
 pub(crate) struct Identity {
     /// Signs for the API server and for its users.
     pub(crate) authority: Authority,
-    /// Signs for members, and for nobody else: no user's certificate opens what is between them.
+    /// Signs for members, also as the front proxy, and for no user: no user's certificate opens what is between them.
     pub(crate) peer_authority: Authority,
     pub(crate) token: String,
     pub(crate) token_key: Arc<TokenKey>,

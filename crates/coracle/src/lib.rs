@@ -54,6 +54,7 @@ mod clock;
 mod cluster;
 mod data_plane;
 mod error;
+mod extensions;
 mod http;
 mod identity;
 mod images;
@@ -106,6 +107,9 @@ pub use coracle_engine::FEATURE_LEVEL;
 
 /// How containers behave on fake nodes.
 pub use coracle_node::fake::Script;
+
+/// How a webhook answers in a test.
+pub use coracle_apiserver::WebhookScript;
 
 /// The vocabulary of requests and objects, for programs that talk to the cluster without a client library.
 pub use coracle_api as api;

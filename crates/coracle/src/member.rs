@@ -33,6 +33,7 @@ use crate::brain::{self, Brain, Disk, Message, Waits};
 use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
 use crate::data_plane::{self, ApiServer, Ways};
+use crate::extensions::Extensions;
 use crate::http::fair::FairQueue;
 use crate::http::listen::Doors;
 use crate::identity::Identity;
@@ -169,6 +170,7 @@ impl Site {
         ServerOptions {
             ca_certificate: self.identity.authority.certificate.clone(),
             x509: Some(crate::signer::PARSER),
+            front_proxy_ca_certificate: self.identity.peer_authority.certificate.clone(),
             token_keys: self.identity.token_key.public_set().to_string(),
             advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
             openapi: Arc::new(self.settings.descriptions.map_or_else(OpenApi::default, OpenApi::described_by)),
@@ -253,6 +255,7 @@ impl Member {
                 removed: AtomicBool::new(false),
                 quorum: Quorum::new(empty),
             },
+            extensions: Extensions::new(site),
             heartbeats: Heartbeats::default(),
             peers: Arc::clone(&site.peers),
             nodes: Arc::clone(&site.nodes),

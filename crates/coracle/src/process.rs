@@ -22,7 +22,8 @@ use crate::audit::AuditLog;
 use crate::auth::Authenticator;
 use crate::brain::{Message, Settled};
 use crate::clock::Clock;
-use crate::http::fair::FairQueue;
+use crate::extensions::Extensions;
+use crate::http::fair::{FairQueue, Turn};
 use crate::images::Images;
 use crate::join::Gate;
 use crate::key_values::KeyValues;
@@ -121,6 +122,8 @@ pub(crate) struct Process {
     pub(crate) node_address: watch::Sender<Option<IpAddr>>,
     /// The ways to pods and Services.
     pub(crate) data_plane: Arc<DataPlane>,
+    /// The ways to webhooks and aggregated API servers.
+    pub(crate) extensions: Extensions,
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
     pub(crate) metrics: Metrics,
@@ -179,12 +182,12 @@ impl Process {
         }
     }
 
-    /// Takes a request to its end, or to the stream that it turns into.
-    pub(crate) async fn answer(&self, request: Request) -> Answer {
-        self.answer_in_term(request, None).await
+    /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a client over a socket holds.
+    pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
+        self.answer_in_term(request, None, turn).await
     }
 
-    async fn answer_in_term(&self, request: Request, term: Option<u64>) -> Answer {
+    async fn answer_in_term(&self, request: Request, term: Option<u64>, mut turn: Option<&mut Turn>) -> Answer {
         let mut waits = term.is_none() && needs_read(&request) && !self.standing.alone.load(Ordering::Relaxed);
         // A write need not wait: see ``may_prove_itself``. What comes of it otherwise is found again in an up to date view.
         let again = (waits && may_prove_itself(&request)).then(|| request.clone());
@@ -236,6 +239,10 @@ impl Process {
                     }
                 }
                 Next::Call(Callout::Usage) => Resume::Called(Ok(self.usage().await)),
+                Next::Call(Callout::Webhooks(calls)) => match self.call_webhooks(&calls, turn.as_deref_mut()).await {
+                    Ok(outcomes) => Resume::Answered(outcomes),
+                    Err(status) => return Answer::Response(status.into()),
+                },
                 Next::Call(callout) => Resume::Called(self.access.authenticator.answer(callout)),
             };
         }
@@ -288,12 +295,12 @@ impl Process {
 
     /// The same for a request that must end in a whole response: those of nodes.
     pub(crate) async fn respond(&self, request: Request) -> Response {
-        Self::whole(self.answer(request).await)
+        Self::whole(self.answer(request, None).await)
     }
 
     /// The same for a request of the control plane: its transactions count in the term of its lead only.
     pub(crate) async fn respond_in_term(&self, request: Request, term: u64) -> Response {
-        Self::whole(self.answer_in_term(request, Some(term)).await)
+        Self::whole(self.answer_in_term(request, Some(term), None).await)
     }
 
     fn whole(answer: Answer) -> Response {

@@ -63,6 +63,12 @@ pub(crate) async fn respond(
             let target = proxy::Target { namespace, resource, name, port, https, client, place };
             proxy::respond(&process.data_plane, target, parts, body).await
         }
+        TunnelSpec::Aggregated { backend, user, body } => {
+            let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
+            let (extensions, plane) = (&process.extensions, &process.data_plane);
+            let server = extensions.server(backend)?;
+            Box::pin(extensions.client.pass_on(plane, &server, (&user, client), (parts, body), place)).await
+        }
         _ => Err(Status::failure(501, Some(Reason::ServiceUnavailable), "this stream is not served yet")),
     }
 }

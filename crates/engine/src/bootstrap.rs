@@ -6,10 +6,12 @@ mod roles;
 use std::net::Ipv4Addr;
 
 use coracle_api::resources::{
-    ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, RUNTIME_CLASSES, SERVICE_CIDRS, SERVICES,
+    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, ROLES, RUNTIME_CLASSES,
+    SERVICE_CIDRS, SERVICES,
 };
 use coracle_api::{GroupResource, ObjectKey};
 use coracle_apiserver::ServerOptions;
+use coracle_apiserver::aggregator::FRONT_PROXY;
 use coracle_controllers::Action;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -68,6 +70,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
         "spec": {"cidrs": [format!("{}/{}", options.service_network, options.service_prefix)]},
     });
     add(SERVICE_CIDRS, "", range);
+    front_proxy(options, &mut add);
     let first = Ipv4Addr::from(u32::from(options.service_network) + 1);
     add(
         SERVICES,
@@ -84,6 +87,35 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     );
     endpoints(options, first, &mut add);
     objects
+}
+
+/// The ConfigMap from which aggregated API servers learn how to recognise this server and its users, and the Role that reads it.
+fn front_proxy(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str, Value)) {
+    const NAME: &str = "extension-apiserver-authentication";
+    if options.front_proxy_ca_certificate.is_empty() {
+        return;
+    }
+    let list = |item: &str| json!([item]).to_string();
+    let data = json!({
+        "client-ca-file": options.ca_certificate,
+        "requestheader-client-ca-file": options.front_proxy_ca_certificate,
+        "requestheader-allowed-names": list(FRONT_PROXY),
+        "requestheader-username-headers": list("X-Remote-User"),
+        "requestheader-uid-headers": list("X-Remote-Uid"),
+        "requestheader-group-headers": list("X-Remote-Group"),
+        "requestheader-extra-headers-prefix": list("X-Remote-Extra-"),
+    });
+    add(
+        CONFIG_MAPS,
+        "kube-system",
+        json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": NAME}, "data": data}),
+    );
+    let role = json!({
+        "kind": "Role", "apiVersion": "rbac.authorization.k8s.io/v1",
+        "metadata": {"name": format!("{NAME}-reader"), "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"}},
+        "rules": [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME], "verbs": ["get", "list", "watch"]}],
+    });
+    add(ROLES, "kube-system", role);
 }
 
 /// The Service of the cluster's DNS, at the tenth address as users know it; another one where a Service of theirs has that.

@@ -84,6 +84,13 @@ pub(crate) struct ServicePort {
     pub(crate) from: End,
 }
 
+impl ServicePort {
+    /// A TCP port that the API server connects to.
+    pub(crate) fn for_api_server(service: ObjectKey, port: u16) -> Self {
+        Self { service, port, protocol: Protocol::Tcp, peer: "apiserver".into(), via: Via::Anyhow, from: End::Node }
+    }
+}
+
 /// Whether a connection to a pod that is being deleted is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum WhileEnding {
@@ -426,6 +433,22 @@ async fn dial_address(
             opened.map_err(|error| OpenError(format!("dial {network} {address}: {error}")))
         }
     }
+}
+
+/// A connection of the API server to the host of a URL. The machine resolves the name, and its loopback is allowed.
+pub(crate) async fn dial_host(plane: &Arc<DataPlane>, host: &str, port: u16) -> Result<ByteStream, OpenError> {
+    let mut last = no_such_host(host);
+    for address in tokio::net::lookup_host((host, port)).await.map_err(|_| no_such_host(host))? {
+        let meant = match endpoints::service_at(&plane.view(), address.ip()) {
+            Some(service) => Meant::Service(ServicePort::for_api_server(service, port)),
+            None => Meant::Address(address, End::Node),
+        };
+        match dial_meant(plane, &meant).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
 }
 
 /// A name outside the cluster.

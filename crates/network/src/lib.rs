@@ -12,6 +12,7 @@ pub mod carry;
 pub mod dialer;
 pub mod dns;
 mod ending;
+pub mod extension;
 #[cfg(target_os = "linux")]
 pub mod host_network;
 pub mod ingress;

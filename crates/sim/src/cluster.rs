@@ -398,6 +398,11 @@ impl TestCluster {
         self.world.script(image, script);
     }
 
+    /// Says how the webhook of this name answers from now on. A webhook without a script cannot be reached.
+    pub fn webhook(&mut self, name: &str, script: crate::WebhookScript) {
+        self.world.webhooks.insert(name.to_owned(), script);
+    }
+
     /// A generator for the faults and the load of a test, drawn from the seed and apart from the world's own.
     pub fn rng(&self) -> Rng {
         Rng::seeded(self.world.seed() ^ 0x5eed_0f7e_5700)

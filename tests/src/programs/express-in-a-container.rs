@@ -1,5 +1,9 @@
 //! The examples' web application (`examples/guests/web`) as a program for a container: the same pages, the same texts, the same check of its
 //! configuration. Asked to end, it takes in who waits already, answers what it has begun and ends.
+//!
+//! With the variable `EXTENSION` it is the server of `extension.rs` instead, which saves linking one more program.
+
+mod extension;
 
 use std::convert::Infallible;
 use std::env::var;
@@ -27,6 +31,11 @@ const ACCOUNT: (&str, &str) = ("express", "correct-horse");
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
+    if var("EXTENSION").is_ok() {
+        let Err(error) = extension::serve().await;
+        say(&error.to_string());
+        return ExitCode::FAILURE;
+    }
     let version = var("VERSION").unwrap_or_default();
     say(&format!("express-api {version} is starting"));
     let setting = |name| var(name).map_err(|_| format!("the environment variable {name} is not set"));

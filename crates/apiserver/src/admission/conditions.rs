@@ -100,7 +100,8 @@ impl coracle_cel::Authorizer for Context<'_> {
         } else {
             Attributes::Path { verb, path }
         };
-        let decision = Access::of(self.options, self.view).decide(account.as_ref().unwrap_or(&self.request.user), &asked);
+        let decision =
+            Access::of(self.options, self.view).decide(account.as_ref().unwrap_or(&self.request.user), &asked);
         Decision { allowed: decision.allowed, reason: decision.reason }
     }
 }

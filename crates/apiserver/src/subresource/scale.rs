@@ -75,6 +75,8 @@ fn store(
     let name = context.path.name.clone();
     let mut value = value_of(context, old);
     let before = scale_of(&value);
+    // A patched Scale comes with the kind of its resource.
+    decode::set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
     admission::mutate(context, &mut scale, Some(&before))?;
     let causes = wrong(&scale, &name);
     if !causes.is_empty() {

@@ -24,7 +24,7 @@ pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
         for (index, item) in list.iter().filter_map(Value::as_str).enumerate() {
             match field {
                 "operations" if !OPERATIONS.contains(&item) => {
-                    causes.not_supported(&path.index(index), item, &OPERATIONS)
+                    causes.not_supported(&path.index(index), item, &OPERATIONS);
                 }
                 "apiVersions" if item.is_empty() => causes.required(&path.index(index), ""),
                 _ => {}

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::{Object, Revision, Status};
 
+use crate::aggregator::local;
 use crate::context::{Context, Step};
 use crate::error;
 use crate::request::options::parse_revision;
@@ -15,8 +16,9 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
         return Ok(step);
     }
     let made_up = context.heartbeats.lease(context.view, &context.key());
+    let made_up = made_up.or_else(|| local::entries(context).into_iter().find(|entry| *entry.key() == context.key()));
     let object = match (existing(context), &made_up) {
-        (Err(_), Some(lease)) => lease,
+        (Err(_), Some(made_up)) => made_up,
         (object, _) => object?,
     };
     Ok(Step::Respond(context.presenter().object(200, object)))

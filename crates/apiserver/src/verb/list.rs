@@ -58,11 +58,12 @@ pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page,
     let limit = if options.limit == 0 { usize::MAX } else { options.limit };
     let mut objects: Vec<Arc<Object>> = Vec::new();
     let mut more = false;
-    let leases = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
+    let mut made_up = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
+    made_up.extend(crate::aggregator::local::entries(context));
     let mut found = candidates(context, options, view, namespace, after);
-    if !leases.is_empty() {
+    if !made_up.is_empty() {
         let behind = |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
-        let mut all: Vec<_> = found.chain(leases.iter().filter(|lease| behind(lease.key()))).collect();
+        let mut all: Vec<_> = found.chain(made_up.iter().filter(|object| behind(object.key()))).collect();
         all.sort_by(|a, b| a.key().cmp(b.key()));
         found = Box::new(all.into_iter());
     }
@@ -82,7 +83,7 @@ pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page,
         meta.continue_token = Token::encode(view.revision(), namespace, last_namespace, last_name);
         if !options.selects() {
             let (resource, last) = (&context.resource.group_resource, (last_namespace, last_name));
-            let made_up = leases.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
+            let made_up = made_up.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
             meta.remaining = view.list_after(resource, namespace, last).count() + made_up.count();
         }
     }

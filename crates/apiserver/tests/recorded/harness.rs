@@ -42,7 +42,7 @@ fn answer(callout: Callout) -> Value {
 #[derive(Debug)]
 pub(crate) struct Server {
     store: Store,
-    options: Arc<ServerOptions>,
+    pub(crate) options: Arc<ServerOptions>,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) rng: Rng,
     pub(crate) now: Now,

@@ -2,6 +2,7 @@
 //!
 //! `recording` and `kinds` compare answers with what real kube-apiservers answered; the other modules test what no recording shows.
 
+mod aggregator;
 mod behaviour;
 mod external_ips;
 mod harness;
@@ -16,4 +17,5 @@ mod signing_requests;
 mod subresources;
 mod tokens;
 mod watches;
+mod webhooks;
 mod writes;

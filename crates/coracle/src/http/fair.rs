@@ -210,6 +210,16 @@ impl Client {
     }
 }
 
+impl Turn {
+    /// Gives this slot back for one of another queue, unless it is of that queue.
+    pub(crate) async fn move_to(&mut self, queue: &Arc<FairQueue>) -> Result<(), Status> {
+        if !Arc::ptr_eq(&self.queue, queue) {
+            *self = queue.take(&self.client).await?;
+        }
+        Ok(())
+    }
+}
+
 impl Drop for Turn {
     fn drop(&mut self) {
         let mut state = self.queue.lock();

@@ -186,6 +186,7 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 
 #[cfg(feature = "wasm")]
 mod network;
+mod webhooks;
 
 /// Real modules on the test's own runtime.
 #[cfg(feature = "wasm")]

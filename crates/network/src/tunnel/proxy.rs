@@ -1,7 +1,6 @@
 //! Requests that the API server passes on to a pod or a service, bodies streamed both ways.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use super::Place;
 use crate::DataPlane;
 use crate::carry::one_way;
-use crate::dialer::{self, End, PodPort, Protocol, ServicePort, Via};
+use crate::dialer::{self, PodPort, Protocol, ServicePort};
 
 /// How many parts a path has before what is passed on: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
 const OWN_PARTS: usize = 7;
@@ -101,11 +100,23 @@ pub async fn respond(
     let (stream, host) = dial(plane, &target).await?;
     let mut request = request(parts, rest, &host, upgrade.as_ref().map(|(protocol, _)| protocol), body)?;
     tell_client(request.headers_mut(), target.client);
-    let mut response =
+    let response =
         if target.https { send(secure(stream).await?, request).await? } else { send(stream.compat(), request).await? };
+    let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.place)?;
+    relocate(response.headers_mut(), own, &[&host, asked_host(parts).unwrap_or_default()]);
+    Ok(response)
+}
+
+/// The target's answer as the client gets it. Where it switches protocols, the two connections are joined.
+pub(crate) fn relay(
+    plane: &DataPlane,
+    mut response: Response<Incoming>,
+    upgrade: Option<OnUpgrade>,
+    place: Place,
+) -> Result<Response<Body>, Status> {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let (_, client) = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
-        let (here, shutdown, place) = (hyper::upgrade::on(&mut response), plane.shutdown.clone(), target.place);
+        let client = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
+        let (here, shutdown) = (hyper::upgrade::on(&mut response), plane.shutdown.clone());
         tokio::spawn(async move {
             let _place = place;
             shutdown.run_until_cancelled(both_upgraded(here, client)).await;
@@ -118,7 +129,6 @@ pub async fn respond(
     for name in CROSS_ORIGIN {
         head.headers.remove(name);
     }
-    relocate(&mut head.headers, own, &[&host, asked_host(parts).unwrap_or_default()]);
     Ok(Response::from_parts(head, Body::new(body)))
 }
 
@@ -147,7 +157,7 @@ async fn secure(stream: ByteStream) -> Result<impl AsyncRead + AsyncWrite + Send
     }
 }
 
-async fn send(
+pub(crate) async fn send(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Body>,
 ) -> Result<Response<Incoming>, Status> {
@@ -190,14 +200,7 @@ async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, St
 fn service_port(view: &View, target: &Target) -> Result<ServicePort, Status> {
     let service = ObjectKey::new(SERVICES, &target.namespace, &target.name);
     let port = dialer::service_port(view, &service, target.port.as_deref());
-    let to = ServicePort {
-        service,
-        port: port.unwrap_or_default(),
-        protocol: Protocol::Tcp,
-        peer: "apiserver".into(),
-        via: Via::Anyhow,
-        from: End::Node,
-    };
+    let to = ServicePort::for_api_server(service, port.unwrap_or_default());
     let number = target.port.as_deref().and_then(|port| port.parse::<i64>().ok());
     match (number, port) {
         (Some(number), None) => {
@@ -247,7 +250,7 @@ pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// The request as it is passed on: without what is between the client and the API server only, its credentials first of all.
-fn request(
+pub(crate) fn request(
     parts: &Parts,
     rest: &str,
     host: &str,
@@ -292,7 +295,7 @@ fn request(
 }
 
 /// Adds the client's address to those that the client names before it.
-fn tell_client(headers: &mut HeaderMap, client: Option<IpAddr>) {
+pub(crate) fn tell_client(headers: &mut HeaderMap, client: Option<IpAddr>) {
     let Some(client) = client else { return };
     let named = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok().map(str::to_owned));
     let all = named.chain([client.to_string()]).collect::<Vec<_>>().join(", ");
@@ -368,7 +371,7 @@ fn unavailable(message: impl Into<String>) -> Status {
     Status::failure(503, Some(Reason::ServiceUnavailable), message)
 }
 
-fn unreachable(why: &str) -> Status {
+pub(crate) fn unreachable(why: &str) -> Status {
     unavailable(format!("error trying to reach service: {why}"))
 }
 

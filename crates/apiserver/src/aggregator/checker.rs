@@ -1,0 +1,188 @@
+//! Whether aggregated API servers are available: a machine that says which ones to ask and which conditions to write.
+//!
+//! The reasons and messages are those of Kubernetes' availability controller.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES};
+use coracle_api::{Endpoint, Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_base::{Instant, Now};
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use super::{ApiService, Backend, local};
+use crate::kinds::value::{items, text};
+use crate::{ServerOptions, WebhookOutcome};
+
+/// How often a server that answers is asked again, as in Kubernetes.
+const PERIOD: Duration = Duration::from_secs(30);
+/// The pause after the first failure. It doubles up to [`PERIOD`].
+const RETRY: Duration = Duration::from_millis(100);
+/// How many failures in a row make an available server unavailable.
+const FAILURES_MAX: u32 = 3;
+/// How many servers are asked at one time.
+const PROBES_MAX: usize = 32;
+
+/// A GET of a version's discovery document.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Probe {
+    name: String,
+    /// The server.
+    pub backend: Backend,
+    /// `/apis/<group>/<version>`.
+    pub path: String,
+}
+
+impl Probe {
+    /// How long the driver waits for the answer.
+    pub const TIMEOUT: Duration = Duration::from_secs(5);
+    /// The largest answer. An adapter for custom metrics lists thousands of resources.
+    pub const ANSWER_BYTES_MAX: usize = 4 << 20;
+
+    /// The user that the driver names to the server.
+    pub fn user() -> UserInfo {
+        UserInfo::admin("system:kube-aggregator")
+    }
+}
+
+/// The reason and the message of a condition.
+type Finding = (&'static str, String);
+
+#[derive(Debug)]
+struct Watched {
+    backend: Backend,
+    /// When the server is asked next; `None` while it is being asked.
+    due: Option<Instant>,
+    failures: u32,
+    finding: Option<Finding>,
+}
+
+/// The checks of one member.
+#[derive(Debug)]
+pub struct Checker {
+    options: Arc<ServerOptions>,
+    /// The APIServices whose Service has an endpoint, by name.
+    watched: BTreeMap<String, Watched>,
+    probing: usize,
+    has_writes: bool,
+}
+
+impl Checker {
+    /// A checker that keeps the discovery documents in `options`.
+    pub fn new(options: Arc<ServerOptions>) -> Self {
+        Self { options, watched: BTreeMap::new(), probing: 0, has_writes: false }
+    }
+
+    /// The driver steps again when this has moved.
+    pub fn last_change(view: &View) -> Revision {
+        let own = view.last_change(&API_SERVICES);
+        if view.count(&API_SERVICES, None) == 0 {
+            return own;
+        }
+        own.max(view.last_change(&SERVICES)).max(view.last_change(&ENDPOINT_SLICES))
+    }
+
+    /// The driver steps again after this time, and after each answer.
+    pub fn rest(&self, now: Now) -> Option<Duration> {
+        let due = self.watched.values().filter_map(|watched| watched.due).min().filter(|_| self.probing < PROBES_MAX);
+        due.map(|due| due.saturating_since(now.mono)).or(self.has_writes.then_some(PERIOD))
+    }
+
+    /// The probes to start, and the requests that bring conditions up to date. Only the leader makes the requests.
+    pub fn step(&mut self, view: &View, now: Now) -> (Vec<Probe>, Vec<Request>) {
+        let (mut probes, mut writes, mut before) = (Vec::new(), Vec::new(), std::mem::take(&mut self.watched));
+        for service in ApiService::all(view) {
+            let finding = match service.backend.as_ref().map(|backend| (backend, unreachable(view, &backend.endpoint)))
+            {
+                None => Some((local::REASON, local::MESSAGE.to_owned())),
+                Some((_, Some(finding))) => Some(finding),
+                Some((backend, None)) => {
+                    let known = before.remove(&service.name).filter(|known| known.backend == *backend);
+                    let new = || Watched { backend: backend.clone(), due: Some(now.mono), failures: 0, finding: None };
+                    let watched = self.watched.entry(service.name.clone()).or_insert(known.unwrap_or_else(new));
+                    if watched.due.take_if(|due| *due <= now.mono && self.probing < PROBES_MAX).is_some() {
+                        self.probing += 1;
+                        let path = format!("/apis/{}/{}", service.group, service.version);
+                        probes.push(Probe { name: service.name.clone(), backend: backend.clone(), path });
+                    }
+                    watched.finding.clone()
+                }
+            };
+            writes.extend(finding.and_then(|finding| write(view, &service, finding, now)));
+        }
+        self.options.documents.retain(|name| self.watched.contains_key(name));
+        self.has_writes = !writes.is_empty();
+        (probes, writes)
+    }
+
+    /// Takes the outcome of a probe. The driver gives one for each probe.
+    pub fn answered(&mut self, probe: &Probe, outcome: WebhookOutcome, now: Now) {
+        self.probing -= 1;
+        let Some(watched) = self.watched.get_mut(&probe.name).filter(|watched| watched.backend == probe.backend) else {
+            return;
+        };
+        let url = format!("https://{}{}", probe.backend.endpoint.authority(), probe.path);
+        let why = match outcome {
+            Ok(response) if response.is_success() => {
+                self.options.documents.insert(&probe.name, &response.value());
+                watched.finding = Some(("Passed", "all checks passed".into()));
+                (watched.failures, watched.due) = (0, Some(now.mono + PERIOD));
+                return;
+            }
+            Ok(response) => format!("bad status from {url}: {}", response.status),
+            Err(why) => format!("Get {url:?}: {why}"),
+        };
+        watched.due = Some(now.mono + PERIOD.min(RETRY.saturating_mul(2_u32.saturating_pow(watched.failures))));
+        watched.failures = watched.failures.saturating_add(1);
+        if watched.failures >= FAILURES_MAX {
+            watched.finding = Some(("FailedDiscoveryCheck", format!("failing or missing response from {url}: {why}")));
+        }
+    }
+}
+
+/// Why a Service leads nowhere, as far as the objects tell.
+fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
+    let Endpoint::Service { namespace, name, port } = endpoint else { return None };
+    let named = format!("service/{name} in {namespace:?}");
+    let Some(service) = view.typed::<Value>(&ObjectKey::new(SERVICES, namespace, name)) else {
+        return Some(("ServiceNotFound", format!("{named} is not present")));
+    };
+    if service["spec"]["type"] == "ExternalName" {
+        return None;
+    }
+    let Some(port) = items(&service["spec"], "ports").iter().find(|found| found["port"] == *port) else {
+        return Some(("ServicePortError", format!("{named} is not listening on port {port}")));
+    };
+    let slices = view.list(&ENDPOINT_SLICES, Some(namespace));
+    let slices = slices.filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
+    let slices: Vec<Arc<Value>> = slices.filter_map(|slice| view.decode(slice)).collect();
+    if slices.is_empty() {
+        return Some(("EndpointsNotFound", format!("cannot find endpointslices for {named}")));
+    }
+    let port = text(port, "name");
+    let serves = |slice: &Arc<Value>| {
+        items(slice, "ports").iter().any(|found| text(found, "name") == port)
+            && items(slice, "endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] != false)
+    };
+    let missing =
+        || ("MissingEndpoints", format!("endpointslices for {named} have no addresses with port name {port:?}"));
+    (!slices.iter().any(serves)).then(missing)
+}
+
+/// The request that sets the condition `Available`, where it differs. Other conditions stay.
+fn write(view: &View, service: &ApiService, (reason, message): Finding, now: Now) -> Option<Request> {
+    let (old, status) = (&service.condition, if matches!(reason, "Passed" | local::REASON) { "True" } else { "False" });
+    if old["status"] == status && old["reason"] == reason && old["message"] == message {
+        return None;
+    }
+    let since = if old["status"] == status { old["lastTransitionTime"].clone() } else { now.wall.rfc3339().into() };
+    let new = json!({"type": "Available", "status": status, "lastTransitionTime": since, "reason": reason, "message": message});
+    let mut object = view.object(&ObjectKey::new(API_SERVICES, "", &service.name))?.value(None);
+    let others = items(&object["status"], "conditions").iter().filter(|condition| condition["type"] != "Available");
+    object["status"] = json!({"conditions": std::iter::once(&new).chain(others).collect::<Vec<_>>()});
+    let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/{}/status", service.name);
+    let request = Request::new(Method::Put, path, UserInfo::admin(crate::admission::SERVER));
+    Some(request.query("fieldManager", "kube-apiserver").json(object))
+}

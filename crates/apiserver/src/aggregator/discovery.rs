@@ -1,0 +1,145 @@
+//! Adds the groups of aggregated API servers to this server's own answers about `/apis`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use coracle_api::registry::version_priority;
+use coracle_api::{GroupVersion, Request, Response, Status, openapi};
+use serde_json::{Value, json};
+
+use super::{ApiService, local};
+use crate::kinds::value::{items, text};
+use crate::route::Run;
+
+/// How many resources of one version are kept.
+const RESOURCES_MAX: usize = 20_000;
+
+/// The resources that aggregated API servers named when this member last asked, by the name of the APIService.
+#[derive(Debug, Default)]
+pub struct Documents(RwLock<BTreeMap<String, Vec<Value>>>);
+
+impl Documents {
+    pub(super) fn insert(&self, name: &str, list: &Value) {
+        let resources = resources(list);
+        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), resources);
+    }
+
+    pub(super) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).retain(|name, _| keep(name));
+    }
+
+    /// The APIVersionDiscovery of an APIService. Clients skip a stale one with a warning.
+    fn version(&self, service: &ApiService) -> Value {
+        match self
+            .0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&service.name)
+            .filter(|_| service.is_available())
+        {
+            Some(resources) => json!({"version": service.version, "resources": resources, "freshness": "Current"}),
+            None => json!({"version": service.version, "freshness": "Stale"}),
+        }
+    }
+}
+
+/// An APIResourceList in the aggregated form. Only values of the right type carry over: one bad entry would break every client.
+fn resources(list: &Value) -> Vec<Value> {
+    let own = GroupVersion::parse(text(list, "groupVersion"));
+    let (group, version) = own.as_ref().map_or(("", ""), |own| (&*own.group, &*own.version));
+    let mut found: BTreeMap<&str, Value> = BTreeMap::new();
+    for entry in items(list, "resources").iter().take(RESOURCES_MAX) {
+        let texts =
+            |field: &str| items(entry, field).iter().filter(|item| item.is_string()).cloned().collect::<Value>();
+        let or = |field: &str, own| entry[field].as_str().filter(|stated| !stated.is_empty()).unwrap_or(own);
+        let kind = json!({"group": or("group", group), "version": or("version", version), "kind": text(entry, "kind")});
+        let (name, subresource) = text(entry, "name").split_once('/').unwrap_or((text(entry, "name"), ""));
+        let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
+        let resource = found.entry(name).or_insert_with(|| {
+            let none = json!({"group": "", "version": "", "kind": ""});
+            json!({"resource": name, "responseKind": none, "scope": scope, "singularResource": "", "verbs": []})
+        });
+        if subresource.is_empty() {
+            resource["responseKind"] = kind;
+            resource["singularResource"] = text(entry, "singularName").into();
+            for field in ["verbs", "shortNames", "categories"].into_iter().filter(|field| entry[field].is_array()) {
+                resource[field] = texts(field);
+            }
+        } else {
+            let mut all = take_list(&mut resource["subresources"]);
+            all.push(json!({"subresource": subresource, "responseKind": kind, "verbs": texts("verbs")}));
+            resource["subresources"] = all.into();
+        }
+    }
+    found.into_values().collect()
+}
+
+fn take_list(value: &mut Value) -> Vec<Value> {
+    value.as_array_mut().map(std::mem::take).unwrap_or_default()
+}
+
+/// Answers a discovery path. `own` gives the answer of a server without aggregated ones.
+pub(crate) fn merged(run: &Run<'_>, own: &dyn Fn(&Request) -> Result<Response, Status>) -> Result<Response, Status> {
+    let asked = match run.request.path.trim_matches('/') {
+        "apis" => None,
+        path => Some(path.strip_prefix("apis/").unwrap_or("/")),
+    };
+    let mut remote: BTreeMap<String, Vec<Arc<ApiService>>> = BTreeMap::new();
+    for service in ApiService::all(run.view) {
+        if asked.is_none_or(|group| group == service.group) && service.serving().is_some() {
+            remote.entry(service.group.clone()).or_default().push(service);
+        }
+    }
+    if remote.is_empty() {
+        return own(run.request);
+    }
+    // One group is cut out of the older form of the whole list.
+    let accept = run.request.accept.clone().filter(|_| asked.is_none());
+    let mut response = own(&Request { path: "/apis".into(), accept, headers: Vec::new(), ..run.request.clone() })?;
+    let mut list = response.value();
+    let documents = (list["kind"] == "APIGroupDiscoveryList").then_some(&*run.options.documents);
+    let field = if documents.is_some() { "items" } else { "groups" };
+    let name_of = |group: &Value| text(group.get("metadata").unwrap_or(group), "name").to_owned();
+    let mut groups: Vec<_> =
+        take_list(&mut list[field]).into_iter().map(|group| (local::priorities(&name_of(&group)).0, group)).collect();
+    for (name, services) in &remote {
+        let known = groups.iter().position(|(_, group)| name_of(group) == *name);
+        let (priority, mut known) = known.map(|index| groups.remove(index)).unwrap_or_default();
+        let priority = services.iter().map(|service| service.group_priority).fold(priority, i64::max);
+        groups.push((priority, group(name, take_list(&mut known["versions"]), services, documents)));
+    }
+    if asked.is_some() {
+        list = groups.pop().unwrap_or_default().1;
+        (list["kind"], list["apiVersion"]) = ("APIGroup".into(), "v1".into());
+    } else {
+        groups.sort_by_key(|(priority, _)| Reverse(*priority));
+        list[field] = groups.into_iter().map(|(_, group)| group).collect();
+    }
+    let body = list.to_string();
+    if let Some((_, etag)) = response.headers.iter_mut().find(|(name, _)| *name == "etag") {
+        *etag = format!("\"{}\"", openapi::hash(body.as_bytes()));
+        if run.request.header("if-none-match") == Some(etag) {
+            return Ok(Response { status: 304, body: Vec::new(), ..response });
+        }
+    }
+    Ok(Response { body: vec![body.into()], ..response })
+}
+
+/// A group with its own versions and those of `services`: in the aggregated form where `documents` are given.
+fn group(name: &str, mut own: Vec<Value>, services: &[Arc<ApiService>], documents: Option<&Documents>) -> Value {
+    own.retain(|version| services.iter().all(|service| version["version"] != service.version));
+    let remote = services.iter().map(|service| {
+        let older = || json!({"groupVersion": format!("{name}/{}", service.version), "version": service.version});
+        (service.version_priority, documents.map_or_else(older, |documents| documents.version(service)))
+    });
+    let mut versions: Vec<_> =
+        own.into_iter().map(|version| (local::priorities(name).1, version)).chain(remote).collect();
+    versions.sort_by(|a, b| version_priority(text(&a.1, "version")).cmp(&version_priority(text(&b.1, "version"))));
+    versions.sort_by_key(|(priority, _)| Reverse(*priority));
+    let versions: Value = versions.into_iter().map(|(_, version)| version).collect();
+    match documents {
+        Some(_) => json!({"metadata": {"name": name}, "versions": versions}),
+        None => json!({"name": name, "preferredVersion": versions[0], "versions": versions}),
+    }
+}

@@ -1,0 +1,93 @@
+//! The APIServices of the versions that this server serves itself.
+//!
+//! The server makes them up for GET and LIST, like the Leases of nodes, so that a start and a definition write nothing for them.
+//! The metrics have none: the chart of another metrics server must be able to create that name.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_api::resources::{API_SERVICES, NAMESPACES};
+use coracle_api::{Attributes, GroupVersion, Object, ObjectKey};
+use coracle_base::{Rng, Timestamp};
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::metrics;
+
+/// The group of APIServices. It has no APIService, and discovery names it first.
+const GROUP: &str = "apiregistration.k8s.io";
+/// `groupPriorityMinimum` of Kubernetes' own groups.
+const PRIORITIES: [(&str, i64); 21] = [
+    (GROUP, i64::MAX),
+    ("", 18_000),
+    ("apps", 17_800),
+    ("events.k8s.io", 17_750),
+    ("authentication.k8s.io", 17_700),
+    ("authorization.k8s.io", 17_600),
+    ("autoscaling", 17_500),
+    ("batch", 17_400),
+    ("certificates.k8s.io", 17_300),
+    ("networking.k8s.io", 17_200),
+    ("policy", 17_100),
+    ("rbac.authorization.k8s.io", 17_000),
+    ("storage.k8s.io", 16_800),
+    ("admissionregistration.k8s.io", 16_700),
+    ("apiextensions.k8s.io", 16_700),
+    ("scheduling.k8s.io", 16_600),
+    ("coordination.k8s.io", 16_500),
+    ("node.k8s.io", 16_300),
+    ("discovery.k8s.io", 16_200),
+    ("resource.k8s.io", 16_200),
+    ("flowcontrol.apiserver.k8s.io", 16_100),
+];
+/// The priorities of a custom group and of its versions.
+const CUSTOM: (i64, i64) = (1000, 100);
+pub(super) const REASON: &str = "Local";
+pub(super) const MESSAGE: &str = "Local APIServices are always available";
+
+/// The priorities of a group that this server serves, and of its versions.
+pub(super) fn priorities(group: &str) -> (i64, i64) {
+    let of_version = if group.is_empty() { 1 } else { 15 };
+    PRIORITIES.iter().find(|(name, _)| *name == group).map_or(CUSTOM, |(_, priority)| (*priority, of_version))
+}
+
+/// The status of a local APIService.
+pub(crate) fn status(since: Timestamp) -> Value {
+    json!({"conditions": [
+        {"type": "Available", "status": "True", "lastTransitionTime": since.rfc3339(), "reason": REASON, "message": MESSAGE},
+    ]})
+}
+
+/// The entries that no stored APIService replaces; none for a request about another resource.
+pub(crate) fn entries(context: &Context<'_>) -> Vec<Arc<Object>> {
+    if context.resource.group_resource != API_SERVICES {
+        return Vec::new();
+    }
+    // They are as old as the cluster.
+    let Some(origin) = context.view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else { return Vec::new() };
+    let created = origin.metadata().creation_timestamp.unwrap_or_default();
+    let versions: BTreeSet<_> =
+        context.registry.resources().iter().map(|resource| &resource.gvk.group_version).collect();
+    let entry = |GroupVersion { group, version }: &GroupVersion| {
+        let name = format!("{version}.{group}");
+        let key = ObjectKey::new(API_SERVICES, "", &name);
+        if group == GROUP || group == metrics::GROUP || context.view.object(&key).is_some() {
+            return None;
+        }
+        let priorities = priorities(group);
+        let seed = name.bytes().fold(0, |seed, byte| Rng::seeded(seed ^ u64::from(byte)).next_u64());
+        let mut value = json!({
+            "metadata": {
+                "name": name, "uid": Rng::seeded(seed).uuid(), "creationTimestamp": created.rfc3339(),
+                "labels": {"kube-aggregator.kubernetes.io/automanaged": if priorities == CUSTOM { "true" } else { "onstart" }},
+            },
+            "spec": {"version": version, "groupPriorityMinimum": priorities.0, "versionPriority": priorities.1},
+            "status": status(created),
+        });
+        if !group.is_empty() {
+            value["spec"]["group"] = json!(group);
+        }
+        Some(Arc::new(Object::new(key, origin.revision(), value, Attributes::new())))
+    };
+    versions.into_iter().filter_map(entry).collect()
+}

@@ -1,0 +1,113 @@
+//! Calls of webhooks and of aggregated API servers. `coracle-apiserver` says what to send and judges the answers.
+
+pub(crate) mod availability;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use coracle_api::Status;
+use coracle_apiserver::aggregator::{Backend, FRONT_PROXY};
+use coracle_apiserver::{WebhookCall, WebhookOutcome, WebhookScript};
+use coracle_network::extension::{Client, Server};
+use futures_util::future::join_all;
+use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
+use rustls::sign::CertifiedKey;
+use tokio::time::Instant;
+
+use crate::http::fair::{FairQueue, Turn};
+use crate::limits::Limits;
+use crate::member::Site;
+use crate::process::{Process, stopping};
+use crate::tls::{self, Authority};
+
+/// How many times as many requests may wait for webhooks as may run.
+const WAITING_FACTOR: usize = 4;
+/// When the front proxy's certificate is signed anew, long before it ends.
+const RENEW_AFTER: Duration = Duration::from_hours(24);
+
+/// What a member calls other servers with.
+#[derive(Debug)]
+pub(crate) struct Extensions {
+    pub(crate) client: Client,
+    /// The turns of requests that wait for a webhook. They give up their ordinary turn, so that a webhook that hangs does not
+    /// hold up the request that removes it.
+    waiting: Arc<FairQueue>,
+    scripts: BTreeMap<String, WebhookScript>,
+    /// The members' authority. It signs for no user, so no user can pose as the front proxy.
+    authority: Authority,
+    front_proxy: Mutex<Option<(Instant, Arc<CertifiedKey>)>>,
+}
+
+impl Extensions {
+    pub(crate) fn new(site: &Site) -> Self {
+        let limits = &site.settings.limits;
+        Self {
+            client: Client::new(tls::provider()),
+            waiting: FairQueue::new(Limits {
+                requests: limits.requests.saturating_mul(WAITING_FACTOR),
+                requests_per_client: limits.requests_per_client.saturating_mul(WAITING_FACTOR),
+                waiting_per_client: 0,
+                ..limits.clone()
+            }),
+            scripts: site.settings.webhooks.clone(),
+            authority: site.identity.peer_authority.clone(),
+            front_proxy: Mutex::default(),
+        }
+    }
+
+    /// An aggregated API server, with the certificate that the front proxy shows to it.
+    pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
+        let mut kept = self.front_proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.as_ref().is_none_or(|(signed, _)| signed.elapsed() >= RENEW_AFTER) {
+            let mut params = CertificateParams::default();
+            params.distinguished_name = tls::name(FRONT_PROXY, None);
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            let signed = tls::new_key().and_then(|key| self.authority.sign_own(&key, params, tls::CERTIFICATE_DAYS));
+            *kept = Some((Instant::now(), Arc::new(signed.map_err(Status::internal)?)));
+        }
+        let identity = kept.as_ref().map(|(_, identity)| Arc::clone(identity));
+        Ok(Server { endpoint: backend.endpoint, ca_bundle: backend.ca_bundle, identity })
+    }
+}
+
+impl Process {
+    /// Calls webhooks in parallel, and returns their outcomes in the same order.
+    ///
+    /// # Errors
+    ///
+    /// 429 when too many requests wait for webhooks, 503 when the member stops. No failure policy may ignore these.
+    pub(crate) async fn call_webhooks(
+        &self,
+        calls: &[WebhookCall],
+        turn: Option<&mut Turn>,
+    ) -> Result<Vec<WebhookOutcome>, Status> {
+        if let Some(turn) = turn {
+            turn.move_to(&self.extensions.waiting).await?;
+        }
+        let outcomes = self.shutdown.run_until_cancelled(join_all(calls.iter().map(|one| call(self, one)))).await;
+        outcomes.filter(|_| !self.shutdown.is_cancelled()).ok_or_else(stopping)
+    }
+}
+
+async fn call(process: &Process, call: &WebhookCall) -> WebhookOutcome {
+    if let Some(script) = process.extensions.scripts.get(&call.name) {
+        let (took, outcome) = script.play(call);
+        if !took.is_zero() {
+            tokio::time::sleep(took).await;
+        }
+        return outcome;
+    }
+    let (endpoint, ca_bundle) = (call.client.endpoint.clone(), Some(call.client.ca_bundle.clone()));
+    let server = Server { endpoint, ca_bundle, identity: None };
+    let request = http::Request::post(call.path_and_query())
+        .header(CONTENT_TYPE, "application/json")
+        .header(ACCEPT, "application/json, */*")
+        .header(USER_AGENT, "kube-apiserver-admission")
+        .body(call.body.clone())
+        .map_err(|error| error.to_string())?;
+    let fetching =
+        Box::pin(process.extensions.client.fetch(&process.data_plane, &server, request, call.answer_bytes_max));
+    tokio::time::timeout(call.timeout, fetching).await.unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+}

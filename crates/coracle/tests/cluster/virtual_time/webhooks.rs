@@ -1,0 +1,56 @@
+//! Admission webhooks in an embedded cluster: scripts, and a WebAssembly pod behind its Service.
+
+use coracle::WebhookScript;
+
+use super::*;
+
+fn configuration(kind: &str, resource: &str) -> String {
+    json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": format!("{kind}WebhookConfiguration"), "metadata": {"name": "a"},
+        "webhooks": [{
+            "name": "a.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1beta1"],
+            "clientConfig": {"service": {"namespace": "default", "name": "hook"}},
+            "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": [resource]}],
+        }],
+    })
+    .to_string()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_script_mutates_the_pods_that_a_controller_creates() {
+    let script = WebhookScript::patch(|_| json!([{"op": "add", "path": "/metadata/labels/mesh", "value": "on"}]));
+    let delay = Duration::from_secs(9);
+    let cluster = virtual_cluster().fake_nodes(1).webhook("a.example.com", script.after(delay)).start().await.unwrap();
+    let started = cluster.now();
+    cluster.apply(&configuration("Mutating", "pods")).await.unwrap();
+    cluster.apply(&deployment("web", 1)).await.unwrap();
+    cluster.wait_for("deployment/web", "Available", Duration::from_mins(1)).await.unwrap();
+    assert_eq!(pods(&cluster).await[0]["metadata"]["labels"]["mesh"], "on");
+    assert!(cluster.now().duration_since(started).unwrap() >= delay);
+    cluster.shutdown().await;
+}
+
+#[cfg(feature = "wasm")]
+#[tokio::test(start_paused = true)]
+async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_runs() {
+    use crate::support::{component::component, waiting::at_last};
+
+    let cluster = virtual_cluster().nodes(1).image("example.com/hook:1", component("webhook")).start().await.unwrap();
+    let create = async |name: &str| {
+        let created = cluster.apply(&format!("{{apiVersion: v1, kind: Secret, metadata: {{name: {name}}}}}")).await;
+        created.map_err(|error| error.to_string())
+    };
+    cluster.apply(&configuration("Validating", "secrets")).await.unwrap();
+    let why = create("fine").await.unwrap_err();
+    assert!(why.contains("webhook \"a.example.com\"") && why.contains("service \"hook\" not found"), "{why}");
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: hook},
+        spec: {selector: {app: hook}, ports: [{port: 443, targetPort: 3000, appProtocol: http}]}}";
+    cluster.apply(service).await.unwrap();
+    assert!(create("fine").await.unwrap_err().contains("no endpoints available for service \"hook\""));
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: hook, labels: {app: hook}},
+        spec: {containers: [{name: main, image: 'example.com/hook:1', ports: [{containerPort: 3000}]}]}}";
+    cluster.apply(pod).await.unwrap();
+    at_last("the webhook allows", Duration::from_mins(1), async || create("fine").await.ok()).await;
+    assert!(create("forbidden").await.unwrap_err().contains("denied the request: says the guest"));
+    cluster.shutdown().await;
+}

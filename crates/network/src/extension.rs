@@ -1,0 +1,268 @@
+//! The API server as a client of the servers that extend it: webhooks and aggregated API servers.
+//!
+//! It speaks HTTP/1.1 over TLS, through the Dialer. It follows no redirection and reads no review: the caller judges the answer.
+
+mod trust;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
+use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
+use coracle_node::runtime::ByteStream;
+use coracle_store::View;
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::ServerName;
+use rustls::sign::CertifiedKey;
+use serde_json::Value;
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
+
+use crate::DataPlane;
+use crate::dialer::{self, ServicePort};
+use crate::tunnel::{Place, proxy};
+
+/// How many connections wait for their next call.
+const IDLE_MAX: usize = 64;
+/// For how long a connection takes new calls.
+const REUSE_FOR: Duration = Duration::from_mins(1);
+/// When a connection is closed. A call that began in time has ended by then: its timeout is 30 seconds at most.
+const CLOSE_AFTER: Duration = Duration::from_secs(95);
+/// How long an aggregated API server may take to begin its answer: Kubernetes' timeout of requests.
+const ANSWER_WAIT: Duration = Duration::from_mins(1);
+
+/// A server, and how both sides prove who they are.
+#[derive(Clone, Debug)]
+pub struct Server {
+    /// Where it is.
+    pub endpoint: Endpoint,
+    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` accepts any certificate.
+    pub ca_bundle: Option<Bytes>,
+    /// The certificate that the client shows: that of the front proxy, for aggregated API servers only.
+    pub identity: Option<Arc<CertifiedKey>>,
+}
+
+impl Server {
+    fn is(&self, other: &Self) -> bool {
+        let identity = |server: &Self| server.identity.as_ref().map(Arc::as_ptr);
+        self.endpoint == other.endpoint && self.ca_bundle == other.ca_bundle && identity(self) == identity(other)
+    }
+
+    /// Whether a webhook is called without TLS: a `wasi:http` component cannot speak it. Both sides must ask for that,
+    /// the configuration by naming no authority and the Service's port by `appProtocol: http`.
+    fn is_plain(&self, view: &View) -> bool {
+        let Endpoint::Service { namespace, name, port } = &self.endpoint else { return false };
+        let is_http = |service: Arc<Value>| {
+            let mut ports = service["spec"]["ports"].as_array().into_iter().flatten();
+            ports.any(|found| found["port"] == *port && found["protocol"] == "TCP" && found["appProtocol"] == "http")
+        };
+        self.identity.is_none()
+            && self.ca_bundle.as_ref().is_some_and(Bytes::is_empty)
+            && view.typed(&ObjectKey::new(SERVICES, namespace, name)).is_some_and(is_http)
+    }
+}
+
+#[derive(Debug)]
+struct Connection {
+    server: Server,
+    sender: SendRequest<Body>,
+    opened: Instant,
+    /// What [`routes`] said when the connection was opened.
+    routes: Vec<Revision>,
+}
+
+/// The revisions of a Service and its slices. When they change, a connection may lead to a pod that is no endpoint any more.
+fn routes(view: &View, endpoint: &Endpoint) -> Vec<Revision> {
+    let Endpoint::Service { namespace, name, .. } = endpoint else { return Vec::new() };
+    let slices = view.list(&ENDPOINT_SLICES, Some(namespace));
+    let slices = slices.filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
+    slices.chain(view.object(&ObjectKey::new(SERVICES, namespace, name))).map(|object| object.revision()).collect()
+}
+
+/// The client of one member. It keeps connections for the next call.
+#[derive(Debug)]
+pub struct Client {
+    provider: Arc<CryptoProvider>,
+    idle: Mutex<Vec<Connection>>,
+}
+
+impl Client {
+    /// A client without connections.
+    pub fn new(provider: Arc<CryptoProvider>) -> Self {
+        Self { provider, idle: Mutex::default() }
+    }
+
+    /// Sends a request and reads the whole answer. The caller bounds the time, to 30 seconds at most.
+    ///
+    /// # Errors
+    ///
+    /// Why no answer came, or that its body has more than `bytes_max` bytes.
+    pub async fn fetch(
+        &self,
+        plane: &Arc<DataPlane>,
+        server: &Server,
+        mut request: Request<Bytes>,
+        bytes_max: usize,
+    ) -> Result<coracle_api::Response, String> {
+        let host = HeaderValue::from_str(&server.endpoint.authority()).map_err(|error| error.to_string())?;
+        request.headers_mut().insert(header::HOST, host);
+        let routes = routes(&plane.view(), &server.endpoint);
+        let request = &request;
+        let send = |mut connection: Connection| async move {
+            connection.sender.ready().await?;
+            let response = connection.sender.send_request(request.clone().map(Body::from)).await?;
+            Ok::<_, hyper::Error>((connection, response))
+        };
+        // A server may close an idle connection at any moment, so a failure there says nothing about the server.
+        let reused = match self.take(server, &routes) {
+            Some(connection) => send(connection).await.ok(),
+            None => None,
+        };
+        let (connection, response) = match reused {
+            Some(answered) => answered,
+            None => send(self.open(plane, server, routes).await?).await.map_err(|error| error.to_string())?,
+        };
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), bytes_max).collect().await.map_err(|error| {
+            if error.is::<LengthLimitError>() {
+                format!("the answer is larger than {bytes_max} bytes")
+            } else {
+                error.to_string()
+            }
+        })?;
+        let mut idle = self.idle();
+        if idle.len() == IDLE_MAX {
+            idle.remove(0);
+        }
+        idle.push(connection);
+        Ok(coracle_api::Response::json(status, body.to_bytes()))
+    }
+
+    /// Passes a client's request on to an aggregated API server as `user`, and streams the answer back.
+    ///
+    /// # Errors
+    ///
+    /// 503 when the server cannot be reached, 502 when it redirects: the client would take its credentials elsewhere.
+    pub async fn pass_on(
+        &self,
+        plane: &Arc<DataPlane>,
+        server: &Server,
+        (user, address): (&UserInfo, Option<std::net::IpAddr>),
+        (parts, body): (&Parts, Bytes),
+        place: Place,
+    ) -> Result<Response<Body>, Status> {
+        let (protocol, upgrade) =
+            proxy::upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned()).unzip();
+        let host = server.endpoint.authority();
+        let mut request = proxy::request(parts, parts.uri.path(), &host, protocol.as_ref(), body.into())?;
+        proxy::tell_client(request.headers_mut(), address);
+        name_user(request.headers_mut(), user)
+            .map_err(|_| Status::bad_request("the name, groups or extras of the user do not fit into headers"))?;
+        let answering = async {
+            let stream = self.connect(plane, server).await.map_err(|why| proxy::unreachable(&why))?;
+            proxy::send(stream.compat(), request).await
+        };
+        let late = |_| proxy::unreachable("context deadline exceeded");
+        let response = tokio::time::timeout(ANSWER_WAIT, answering).await.map_err(late)??;
+        if response.status().is_redirection() && response.headers().contains_key(header::LOCATION) {
+            return Err(Status::failure(
+                502,
+                None,
+                "the backend attempted to redirect this request, which is not permitted",
+            ));
+        }
+        proxy::relay(plane, response, upgrade, place)
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, server: &Server, routes: &[Revision]) -> Option<Connection> {
+        let mut idle = self.idle();
+        idle.retain(|kept| {
+            let is_outdated = kept.server.endpoint == server.endpoint && kept.routes != routes;
+            !is_outdated && !kept.sender.is_closed() && kept.opened.elapsed() < REUSE_FOR
+        });
+        let found = idle.iter().rposition(|kept| kept.server.is(server))?;
+        Some(idle.remove(found))
+    }
+
+    async fn open(&self, plane: &Arc<DataPlane>, server: &Server, routes: Vec<Revision>) -> Result<Connection, String> {
+        let stream = TokioIo::new(self.connect(plane, server).await?.compat());
+        let (sender, connection) = http1::handshake(stream).await.map_err(|error| error.to_string())?;
+        tokio::spawn(plane.shutdown.clone().run_until_cancelled_owned(tokio::time::timeout(CLOSE_AFTER, connection)));
+        Ok(Connection { server: server.clone(), sender, opened: Instant::now(), routes })
+    }
+
+    async fn connect(&self, plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, String> {
+        let stream = dial(plane, &server.endpoint).await?;
+        if server.is_plain(&plane.view()) {
+            return Ok(stream);
+        }
+        let name = ServerName::try_from(server.endpoint.server_name()).map_err(|error| error.to_string())?;
+        let connector = TlsConnector::from(trust::config(&self.provider, server)?);
+        let secured = connector.connect(name, stream.compat()).await.map_err(|error| trust::explain(&error))?;
+        Ok(Box::pin(secured.compat()))
+    }
+}
+
+async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream, String> {
+    let (service, port) = match endpoint {
+        Endpoint::Host { host, port } => return dialer::dial_host(plane, host, *port).await.map_err(|error| error.0),
+        Endpoint::Service { namespace, name, port } => (ObjectKey::new(SERVICES, namespace, name), *port),
+    };
+    let (view, name) = (plane.view(), service.name.clone());
+    if view.object(&service).is_none() {
+        return Err(format!("service {name:?} not found"));
+    }
+    if let Some(host) = dialer::external_name(&view, &service) {
+        return dialer::dial_host(plane, &host, port).await.map_err(|error| error.0);
+    }
+    if dialer::service_port(&view, &service, Some(&port.to_string())).is_none() {
+        return Err(format!("no service port {port} found for service {name:?}"));
+    }
+    let to = ServicePort::for_api_server(service, port);
+    if !dialer::has_endpoints(&view, &to) {
+        return Err(format!("no endpoints available for service {name:?}"));
+    }
+    dialer::dial_service(plane, to).await.map_err(|error| error.0)
+}
+
+/// Says who the user is, in the headers that the ConfigMap `extension-apiserver-authentication` names.
+///
+/// # Errors
+///
+/// When a text has a control character, or there are too many of them.
+pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::Error> {
+    let mut add = |name: &str, value: &String| {
+        headers.try_append(HeaderName::try_from(name)?, HeaderValue::from_bytes(value.as_bytes())?)?;
+        Ok::<_, http::Error>(())
+    };
+    add("x-remote-user", &user.name)?;
+    if !user.uid.is_empty() {
+        add("x-remote-uid", &user.uid)?;
+    }
+    user.groups.iter().try_for_each(|group| add("x-remote-group", group))?;
+    for (key, values) in &user.extra {
+        let escaped = key.bytes().map(|byte| match byte {
+            b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
+            other => format!("%{other:02x}"),
+        });
+        let name = format!("x-remote-extra-{}", escaped.collect::<String>());
+        values.iter().try_for_each(|value| add(&name, value))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;
