@@ -153,3 +153,15 @@ fn what_is_too_long_is_left_out_and_managed_fields_where_the_policy_says_so() {
     assert_eq!(found[1]["annotations"]["audit.k8s.io/truncated"], "true");
     assert!(shortened(&"é".repeat(1000)).ends_with("é...TRUNCATED"));
 }
+
+#[test]
+fn the_patch_of_a_webhook_is_written_only_where_objects_are() {
+    let request = Request::new(Method::Post, "/api/v1/namespaces/default/secrets", UserInfo::admin("admin"));
+    let bodies = Policy::parse(b"{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Request}]}").unwrap();
+    for (policy, is_written) in [(Policy::metadata(), false), (bodies, true)] {
+        let mut record = Record::begin(&policy, &request, &arrival()).unwrap();
+        record.annotate(&[("patch.webhook.admission.k8s.io/round_0_index_0".into(), "password".into())]);
+        let line = record.line(Stage::ResponseComplete, None, Timestamp::from_secs(2)).unwrap();
+        assert_eq!(line.contains("password"), is_written);
+    }
+}
