@@ -70,17 +70,24 @@ impl Controller for ReplicaSetController {
         }
         let held = held.map(|(wait, _)| wait);
         let active: Vec<PodEntry> = pods.iter().filter(|entry| entry.is_active()).cloned().collect();
+        let before_scaling = actions.len();
         let scaled = object.metadata().deletion_timestamp.is_none()
             && scale(&set, context, &active, held.is_some(), &mut progress.batches, &mut self.rng, &mut actions);
         let (status, next) = status::of(context, &object, &value, &active, &pods, progress.batches.failure.as_ref());
         let requeue_after = [next, held].into_iter().flatten().min();
-        actions.extend(status);
+        // A refused action ends the list, so the condition about a lasting refusal goes before the next attempt.
+        let place = if progress.batches.failure.is_some() { before_scaling } else { actions.len() };
+        actions.splice(place..place, status);
         let rest = if scaled { Duration::ZERO } else { REST_PER_POD * pods.len() as u32 };
         Outcome { actions, requeue_after, rest }
     }
 
     fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
         if let Some(progress) = self.progress.get_mut(key) {
+            if progress.batches.failure.is_some() && failures.iter().any(|failure| failure.target == *key) {
+                // The pods behind the refused status were not attempted. They go first next time.
+                progress.batches = Batches::default();
+            }
             progress.batches.refused(failures);
         }
     }

@@ -21,13 +21,18 @@ const VERSION: &str = "sea.example.com/v1";
 
 pub(crate) async fn serve() -> Result<Infallible, Box<dyn Error>> {
     #[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
-    let _ = crypto::ring::default_provider().install_default();
+    let provider = Arc::new(crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(var("FRONT_PROXY_CA")?.as_bytes())?)?;
-    let clients = WebPkiClientVerifier::builder(roots.into()).allow_unauthenticated().build()?;
+    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider))
+        .allow_unauthenticated()
+        .build()?;
     let chain = vec![CertificateDer::from_pem_slice(var("CERTIFICATE")?.as_bytes())?];
     let key = PrivateKeyDer::from_pem_slice(var("KEY")?.as_bytes())?;
-    let config = ServerConfig::builder().with_client_cert_verifier(clients).with_single_cert(chain, key)?;
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(clients)
+        .with_single_cert(chain, key)?;
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let listener = tokio::net::TcpListener::bind("0.0.0.0:8443").await?;
     loop {
