@@ -6,6 +6,7 @@ pub mod access;
 pub mod client;
 pub mod containers;
 pub mod cpu;
+pub mod definitions;
 pub mod deletions;
 pub mod deployment;
 pub mod lists;

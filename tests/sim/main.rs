@@ -4,6 +4,7 @@
 
 mod containers;
 mod crashes;
+mod definitions;
 mod deletion;
 mod determinism;
 mod guests;

@@ -225,7 +225,8 @@ fn shape(json_type: &str) -> Result<String, AnyError> {
         "io.k8s.apimachinery.pkg.apis.meta.v1.Time" => "time",
         "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime" => "micro-time",
         "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1" | "io.k8s.apimachinery.pkg.runtime.RawExtension" => "any",
-        name if short(name) == "apiextensions.v1.JSON" || name.contains(".JSONSchemaPropsOr") => "any",
+        name if short(name) == "apiextensions.v1.JSON" => "any",
+        name if name.contains(".JSONSchemaPropsOr") => "schema-or",
         name if name.starts_with("io.k8s.") => short(name),
         other => return Err(format!("no shape for {other:?}").into()),
     }

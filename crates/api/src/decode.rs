@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::go_json;
 use crate::schema::{Schema, Shape, TypeId};
 
+mod prune;
 mod scalar;
 #[cfg(test)]
 mod tests;

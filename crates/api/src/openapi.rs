@@ -11,14 +11,17 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
 use crate::schema::TypeId;
-use crate::{GroupVersion, Registry, Resource};
+use crate::{GroupVersion, Registry};
 
+mod custom;
 mod descriptions;
 mod paths;
 mod schemas;
 #[cfg(test)]
 mod tests;
+pub mod v2;
 
+pub use self::custom::describes_custom;
 pub use self::descriptions::DescriptionTable;
 
 /// Where descriptions come from: of a type (by its full name), or of one of its fields (by its JSON name).
@@ -42,19 +45,16 @@ pub fn document(
     server_version: &str,
     descriptions: Descriptions<'_>,
 ) -> Vec<u8> {
-    let resources: Vec<&Resource> =
-        registry.resources().iter().filter(|resource| resource.gvk.group_version == *group_version).collect();
-    let mut paths = Map::new();
-    let mut kinds = Kinds::default();
-    for resource in resources {
+    let (mut paths, mut schemas, mut kinds) = (Map::new(), Map::new(), Kinds::default());
+    for resource in registry.resources_of(&group_version.group).filter(|one| one.gvk.group_version == *group_version) {
         paths::add(registry, resource, &mut paths, &mut kinds);
+        if let Some(definition) = registry.definition(&resource.group_resource) {
+            custom::add(definition, resource, descriptions, &mut schemas);
+        }
     }
-    let document = json!({
-        "openapi": "3.0.0",
-        "info": {"title": "Kubernetes", "version": server_version},
-        "paths": paths,
-        "components": {"schemas": schemas::reachable(registry.schema(), &kinds, descriptions)},
-    });
+    schemas.append(&mut schemas::reachable(registry.schema(), &kinds, descriptions));
+    let mut document = json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": server_version}});
+    (document["paths"], document["components"]["schemas"]) = (paths.into(), schemas.into());
     serde_json::to_vec(&document).expect("a JSON value is written to memory")
 }
 

@@ -281,11 +281,27 @@ fn value(
         Shape::Time => time(payload.message(name)?, Timestamp::rfc3339)?,
         Shape::MicroTime => time(payload.message(name)?, Timestamp::rfc3339_micro)?,
         Shape::Any => embedded_json(name, payload.message(name)?)?,
-        Shape::Object(_) if depth >= DEPTH_MAX => return Err(ProtobufError::TooDeep),
+        Shape::Object(_) | Shape::ObjectOr(_) if depth >= DEPTH_MAX => return Err(ProtobufError::TooDeep),
         Shape::Object(id) => Value::Object(object(schema, *id, payload.message(name)?, depth + 1)?),
+        Shape::ObjectOr(id) => object_or(schema, *id, name, payload.message(name)?, depth)?,
         // No built-in field has a list in a list, a map in a map, or a duration.
         Shape::List(_) | Shape::Map(_) | Shape::Duration => Value::Null,
     })
+}
+
+/// `JSONSchemaPropsOrBool` has a boolean (1) and a schema (2). The other two have a schema (1) or a list (2).
+fn object_or(schema: &Schema, id: TypeId, name: &str, message: &[u8], depth: u32) -> Result<Value, ProtobufError> {
+    let (mut found, mut reader) = (Value::Null, Reader::new(message));
+    while let Some((number, payload)) = reader.next()? {
+        found = match (number, &payload) {
+            (1, Payload::Varint(allows)) => Value::Bool(*allows != 0),
+            // Validation refuses every list here, so its items do not matter.
+            (2, _) if !name.starts_with("additional") => Value::Array(Vec::new()),
+            (1 | 2, _) => Value::Object(object(schema, id, payload.message(name)?, depth + 1)?),
+            _ => continue,
+        };
+    }
+    Ok(found)
 }
 
 fn quantity(message: &[u8]) -> Result<String, ProtobufError> {

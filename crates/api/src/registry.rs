@@ -1,19 +1,23 @@
 //! The registry of kinds: what is served, under which names, with which verbs and which type of the schema.
 //!
-//! Generic code takes a `&Registry`, never a static: later it is derived from a view, with the custom kinds in it.
+//! A registry is a value: the built-in rows, and the CustomResourceDefinitions of one view (`View::registry` in the store).
 //! The built-in kinds are the rows of `registry/builtin.tsv`: the next kind is one row and its strategy. Those of `registry/metrics.tsv` are
 //! never stored.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use crate::schema::{Schema, TypeId};
-use crate::{GroupResource, GroupVersion, Gvk};
+use crate::{GroupResource, GroupVersion, Gvk, Object};
 
+mod definition;
 mod event_view;
 mod table;
 #[cfg(test)]
 mod tests;
+
+pub use self::definition::{DefinedVersion, Definition, version_priority};
 
 /// A subresource, as discovery shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +85,8 @@ impl Resource {
 pub struct Registry {
     schema: Arc<Schema>,
     tables: Arc<Tables>,
+    /// Sorted by group and plural.
+    definitions: Arc<Vec<Arc<Definition>>>,
 }
 
 #[derive(Debug)]
@@ -116,7 +122,72 @@ impl Registry {
         by_path.sort_by_key(|&index| path_of(&resources[index]));
         by_group_resource.sort_by_key(|&index| &resources[index].group_resource);
         by_gvk.sort_by_key(|&index| kind_of(&resources[index]));
-        Self { schema, tables: Arc::new(Tables { resources, by_path, by_group_resource, by_gvk }) }
+        Self {
+            schema,
+            tables: Arc::new(Tables { resources, by_path, by_group_resource, by_gvk }),
+            definitions: Arc::default(),
+        }
+    }
+
+    /// Adds or replaces the CustomResourceDefinition of a name, or removes it with `None`.
+    pub fn define(&mut self, name: &str, object: Option<&Arc<Object>>) {
+        let place = definition::group_and_plural(name);
+        let (found, definition) = (self.position(place), object.and_then(|object| self.read(object)));
+        let definitions = Arc::make_mut(&mut self.definitions);
+        definitions.splice(found.map_or_else(|at| at..at, |at| at..at + 1), definition);
+    }
+
+    /// Replaces all definitions. An unchanged one keeps its compiled form.
+    pub fn define_all(&mut self, objects: &mut dyn Iterator<Item = &Arc<Object>>) {
+        let mut definitions: Vec<_> = objects.filter_map(|object| self.read(object)).collect();
+        definitions.sort_by(|a, b| a.place().cmp(&b.place()));
+        self.definitions = Arc::new(definitions);
+    }
+
+    fn read(&self, object: &Arc<Object>) -> Option<Arc<Definition>> {
+        let name = &object.key().name;
+        match self.definition_named(name) {
+            Some(known) if Arc::ptr_eq(&known.object, object) => Some(Arc::clone(known)),
+            _ if self.is_reserved(definition::group_and_plural(name).0) => None,
+            _ => Some(Arc::new(Definition::of(object))),
+        }
+    }
+
+    /// Whether the server keeps objects of its own in a group. A definition there could read and delete them, so none counts.
+    pub fn is_reserved(&self, group: &str) -> bool {
+        group == crate::resources::KEY_VALUES.group
+            || self.first(&self.tables.by_path, |resource| path_of(resource).0.cmp(group)).is_some()
+    }
+
+    /// Whether a CustomResourceDefinition may have this group.
+    pub fn may_define(&self, group: &str) -> bool {
+        group.contains('.') && !self.is_reserved(group)
+    }
+
+    fn position(&self, place: (&str, &str)) -> Result<usize, usize> {
+        self.definitions.binary_search_by(|definition| definition.place().cmp(&place))
+    }
+
+    /// The definition of a custom resource, established or not.
+    pub fn definition(&self, resource: &GroupResource) -> Option<&Arc<Definition>> {
+        self.definitions.get(self.position((&resource.group, &resource.resource)).ok()?)
+    }
+
+    /// The definition of a name such as `widgets.example.com`.
+    pub fn definition_named(&self, name: &str) -> Option<&Arc<Definition>> {
+        self.definitions.get(self.position(definition::group_and_plural(name)).ok()?)
+    }
+
+    /// The definitions of a group, by plural.
+    pub fn definitions_of(&self, group: &str) -> &[Arc<Definition>] {
+        let rest = &self.definitions[self.definitions.partition_point(|definition| definition.place().0 < group)..];
+        &rest[..rest.partition_point(|definition| definition.place().0 == group)]
+    }
+
+    /// The same registry with the schema table of one custom resource, for a request on that resource.
+    #[must_use]
+    pub fn with_schema(&self, schema: Arc<Schema>) -> Self {
+        Self { schema, ..self.clone() }
     }
 
     /// The shapes.
@@ -125,34 +196,75 @@ impl Registry {
     }
 
     /// Every resource, in discovery order.
-    pub fn resources(&self) -> &[Resource] {
-        &self.tables.resources
+    pub fn resources(&self) -> impl Iterator<Item = &Resource> {
+        self.tables.resources.iter().chain(self.definitions.iter().flat_map(|definition| definition.served()))
+    }
+
+    /// The resources of one group in all its versions.
+    pub fn resources_of<'a>(&'a self, group: &str) -> impl Iterator<Item = &'a Resource> {
+        let builtin = self.tables.resources.iter().filter(move |resource| resource.gvk.group_version.group == group);
+        builtin.chain(self.definitions_of(group).iter().flat_map(|definition| definition.served()))
+    }
+
+    /// Every served version of the resource that is stored under this group and plural.
+    pub fn equivalents<'a>(&'a self, stored: &GroupResource) -> impl Iterator<Item = &'a Resource> {
+        let builtin = self.tables.resources.iter().filter(move |resource| resource.group_resource == *stored);
+        builtin.chain(self.definition(stored).into_iter().flat_map(|definition| definition.served()))
+    }
+
+    /// The groups that are served, in discovery order; the core group is the empty one.
+    pub fn groups(&self) -> Vec<&str> {
+        let mut groups: Vec<&str> = self.resources().map(|resource| &*resource.gvk.group_version.group).collect();
+        groups.dedup();
+        groups
+    }
+
+    /// The served versions of a group, the preferred one first.
+    pub fn versions_of(&self, group: &str) -> Vec<&GroupVersion> {
+        let versions: BTreeSet<_> = self.resources_of(group).map(|resource| &resource.gvk.group_version).collect();
+        let mut versions = Vec::from_iter(versions);
+        versions.sort_by_key(|one| version_priority(&one.version));
+        versions
     }
 
     /// The group versions that are served, in discovery order.
     pub fn group_versions(&self) -> Vec<&GroupVersion> {
-        let mut found: Vec<&GroupVersion> = Vec::new();
-        for resource in self.resources() {
-            if !found.contains(&&resource.gvk.group_version) {
-                found.push(&resource.gvk.group_version);
-            }
-        }
-        found
+        self.groups().into_iter().flat_map(|group| self.versions_of(group)).collect()
     }
 
     /// The resource of a group, version and plural, as a path names it.
     pub fn by_path(&self, group: &str, version: &str, plural: &str) -> Option<&Resource> {
-        self.first(&self.tables.by_path, |resource| path_of(resource).cmp(&(group, version, plural)))
+        self.first(&self.tables.by_path, |resource| path_of(resource).cmp(&(group, version, plural))).or_else(|| {
+            let definition = &self.definitions[self.position((group, plural)).ok()?];
+            definition.served().find(|resource| resource.gvk.group_version.version == version)
+        })
     }
 
     /// The resource of a group and plural, in the version that is stored.
     pub fn by_group_resource(&self, group_resource: &GroupResource) -> Option<&Resource> {
         self.first(&self.tables.by_group_resource, |resource| resource.group_resource.cmp(group_resource))
+            .or_else(|| self.definition(group_resource)?.storage())
     }
 
     /// The resource of a kind.
     pub fn by_gvk(&self, group: &str, version: &str, kind: &str) -> Option<&Resource> {
         self.first(&self.tables.by_gvk, |resource| kind_of(resource).cmp(&(group, version, kind)))
+            .or_else(|| self.resources_of(group).find(|resource| kind_of(resource) == (group, version, kind)))
+    }
+
+    /// The resource of a plural, a singular, a short name or a kind, optionally followed by `.<group>`.
+    /// As for kubectl, the first group in discovery order wins, and custom groups are ordered by name.
+    pub fn by_name(&self, name: &str) -> Option<&Resource> {
+        let name = name.to_lowercase();
+        let (name, group) = name.split_once('.').map_or((&*name, None), |(name, group)| (name, Some(group)));
+        let found = self.resources().find(|resource| {
+            let names = [&*resource.group_resource.resource, &resource.singular, &resource.gvk.kind];
+            let mut names = names.into_iter().chain(resource.short_names.iter().map(String::as_str));
+            group.is_none_or(|group| resource.gvk.group_version.group == group)
+                && names.any(|known| known.eq_ignore_ascii_case(name))
+        })?;
+        let versions = self.definition(&found.group_resource).into_iter().flat_map(|definition| definition.served());
+        versions.min_by_key(|resource| version_priority(&resource.gvk.group_version.version)).or(Some(found))
     }
 
     /// The first resource that an index, sorted by what `compare` looks at, holds equal.

@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use serde_json::Value;
 
+mod custom;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,8 @@ pub enum Shape {
     Duration,
     /// An object of a named type.
     Object(TypeId),
+    /// An object of a named type, or a boolean or a list in its place: `JSONSchemaPropsOrBool` and the like.
+    ObjectOr(TypeId),
     /// A list.
     List(Box<Shape>),
     /// A map from text.
@@ -136,7 +139,7 @@ impl Field {
 }
 
 /// One type.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Type {
     /// The full name, as in `io.k8s.api.core.v1.Pod`.
     pub name: String,
@@ -144,6 +147,8 @@ pub struct Type {
     pub fields: BTreeMap<String, Field>,
     /// Whether objects of it are one value under apply wherever they stand.
     pub atomic: bool,
+    /// In a custom type, the form of the fields that it does not name. Without it the server prunes them.
+    pub additional: Option<Box<Field>>,
 }
 
 impl Type {
@@ -174,6 +179,8 @@ pub struct Schema {
     nested: Vec<NestedMessage>,
     /// By type: the protobuf numbers. Worked out when the first body in protobuf comes, because starting must be quick.
     proto_members: OnceLock<Vec<BTreeMap<u32, ProtoMember>>>,
+    /// In the table of a custom resource: the built-in table, and the types from [`Self::CUSTOM_ROOT`] on.
+    custom: Option<(Arc<Self>, Vec<Type>)>,
 }
 
 /// A message that protobuf nests in a type's and JSON does not.
@@ -206,22 +213,29 @@ impl Schema {
         let by_name = types.iter().enumerate().map(|(index, t)| (t.name.clone(), TypeId(index as u32))).collect();
         let absent = |t: &Type| t.fields.values().filter(|f| f.written_when_absent()).map(|f| f.name.clone()).collect();
         let written_when_absent = types.iter().map(absent).collect();
-        Self { types, by_name, written_when_absent, nested, proto_members: OnceLock::new() }
+        Self { types, by_name, written_when_absent, nested, proto_members: OnceLock::new(), custom: None }
+    }
+
+    fn base(&self) -> &Self {
+        self.custom.as_ref().map_or(self, |(builtin, _)| builtin)
     }
 
     /// The type of an id, which must be one of this table's.
     pub fn get(&self, id: TypeId) -> &Type {
-        &self.types[id.0 as usize]
+        match &self.custom {
+            Some((_, types)) if id.is_custom() => &types[(id.0 - Self::CUSTOM_ROOT.0) as usize],
+            _ => &self.base().types[id.0 as usize],
+        }
     }
 
     /// The id of a full name.
     pub fn find(&self, name: &str) -> Option<TypeId> {
-        self.by_name.get(name).copied()
+        self.base().by_name.get(name).copied()
     }
 
-    /// Every type.
+    /// Every type that has a name.
     pub fn types(&self) -> impl Iterator<Item = (TypeId, &Type)> {
-        self.types.iter().enumerate().map(|(index, t)| (TypeId(index as u32), t))
+        self.base().types.iter().enumerate().map(|(index, t)| (TypeId(index as u32), t))
     }
 
     /// What a protobuf field number of a type leads to.
@@ -231,7 +245,7 @@ impl Schema {
 
     /// Every protobuf field number of a type.
     pub fn proto_members(&self, id: TypeId) -> &BTreeMap<u32, ProtoMember> {
-        &self.proto_members.get_or_init(|| self.index_proto_members())[id.0 as usize]
+        &self.base().proto_members.get_or_init(|| self.base().index_proto_members())[id.0 as usize]
     }
 
     fn index_proto_members(&self) -> Vec<BTreeMap<u32, ProtoMember>> {
@@ -246,7 +260,7 @@ impl Schema {
 
     /// The fields that Go writes even when nothing was given for them.
     pub(crate) fn written_when_absent(&self, id: TypeId) -> &[String] {
-        &self.written_when_absent[id.0 as usize]
+        &self.base().written_when_absent[id.0 as usize]
     }
 }
 

@@ -92,7 +92,7 @@ impl ApiService {
     /// read them from the store. Another server may take over the metrics, for as long as it is available.
     fn serving(&self) -> Option<&Backend> {
         let builtin = Registry::builtin();
-        let mut versions = builtin.resources().iter().map(|resource| &resource.gvk.group_version);
+        let mut versions = builtin.resources().map(|resource| &resource.gvk.group_version);
         let is_builtin = versions.any(|served| served.group == self.group && served.version == self.version);
         self.backend.as_ref().filter(|_| !is_builtin || (self.group == metrics::GROUP && self.is_available()))
     }

@@ -14,6 +14,8 @@ use coracle_base::Now;
 use serde_json::Value;
 
 pub use self::listing::Listing;
+use crate::context::Shape;
+use crate::custom::Custom;
 use crate::request::negotiate::{Encoding, Form, Media};
 use crate::rules::Rules;
 
@@ -61,7 +63,9 @@ pub(crate) struct Presenter<'a> {
     /// The resource.
     pub(crate) resource: &'a Resource,
     /// What its kind adds.
-    pub(crate) strategy: &'static Rules,
+    pub(crate) strategy: &'a Rules,
+    /// Its definition, where it is a custom resource.
+    pub(crate) custom: Option<&'a Custom>,
     /// The representation.
     pub(crate) encoding: Encoding,
     /// The time, for ages.
@@ -78,6 +82,14 @@ impl Presenter<'_> {
             Form::Table => self.write_table(object, &mut out),
         }
         finish(self.encoding, code, out)
+    }
+
+    /// An answer with one object, or with its Scale.
+    pub(crate) fn shaped(&self, code: u16, object: &Object, shape: Shape) -> Response {
+        match shape {
+            Shape::Object => self.object(code, object),
+            Shape::Scale => self.value(code, &crate::subresource::scale::scale_of(&object.value(None), self.custom)),
+        }
     }
 
     /// Appends a whole object: its stored bytes, except where the resource shows them under other names.
@@ -121,11 +133,19 @@ impl Presenter<'_> {
         let gvk = &self.resource.gvk;
         let (kind, version) = match self.encoding.form {
             Form::Table => return self.write_table_head(meta, out),
-            Form::Object => (format!("{}List", gvk.kind), gvk.api_version()),
+            Form::Object => match self.custom {
+                Some(custom) => (custom.definition.accepted_name("listKind").to_owned(), gvk.api_version()),
+                None => (format!("{}List", gvk.kind), gvk.api_version()),
+            },
             Form::Partial => ("PartialObjectMetadataList".into(), "meta.k8s.io/v1".into()),
         };
         out.extend_from_slice(format!(r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":"#).as_bytes());
         meta.write(out);
+        if self.custom.is_some() && self.encoding.form == Form::Object && meta.continue_token.is_empty() {
+            // Clients without types read this field, and Kubernetes writes it for custom resources even when it is empty.
+            out.pop();
+            out.extend_from_slice(br#","continue":""}"#);
+        }
         out.extend_from_slice(br#","items":["#);
     }
 
@@ -133,7 +153,7 @@ impl Presenter<'_> {
     fn write_item(&self, object: &Object, out: &mut Vec<u8>) {
         match self.encoding.form {
             Form::Table => self.write_row(object, out),
-            Form::Object => self.write_whole(object, None, out),
+            Form::Object => self.write_whole(object, self.custom.map(|_| &self.resource.gvk), out),
             Form::Partial => write_partial(object, out),
         }
     }

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use coracle_api::{Object, ObjectKey, Registry, Request, Resource, Response, Revision};
+use coracle_api::schema::Schema;
+use coracle_api::{Object, ObjectKey, Registry, Request, Resource, Response, Revision, Status};
 use coracle_base::{Now, Rng};
 use coracle_store::{Transaction, View};
 use serde_json::Value;
 
 use crate::answer::{ListMeta, Presenter};
 use crate::callout::{Asked, Callout};
+use crate::custom::Custom;
 use crate::machine::TunnelSpec;
 use crate::request::ResourcePath;
 use crate::request::negotiate::Encoding;
@@ -47,7 +49,9 @@ pub(crate) struct Context<'a> {
     /// The resource.
     pub(crate) resource: &'a Resource,
     /// What its kind adds.
-    pub(crate) strategy: &'static Rules,
+    pub(crate) strategy: &'a Arc<Rules>,
+    /// Its definition, where it is a custom resource.
+    pub(crate) custom: Option<&'a Custom>,
     /// The parts of the path.
     pub(crate) path: &'a ResourcePath,
     /// How the answer is written.
@@ -67,6 +71,24 @@ impl<'a> Context<'a> {
         ObjectKey::new(self.resource.group_resource.clone(), &self.path.namespace, name)
     }
 
+    /// The object of a key, in the version of the request.
+    pub(crate) fn object(&mut self, key: &ObjectKey) -> Result<Option<Arc<Object>>, Status> {
+        let mut found = self.view.object(key).cloned();
+        self.present(found.as_mut_slice())?;
+        Ok(found)
+    }
+
+    /// Turns stored objects into the version of the request. Only custom objects change.
+    pub(crate) fn present(&mut self, objects: &mut [Arc<Object>]) -> Result<(), Status> {
+        self.custom.map_or(Ok(()), |custom| custom.present(self.calls, &mut Vec::from_iter(objects)))
+    }
+
+    /// The schema table that has the type of a resource: each version of a custom resource has its own.
+    pub(crate) fn schema_of(&self, resource: &Resource) -> Arc<Schema> {
+        let custom = Custom::of(self.registry, resource);
+        Arc::clone(custom.as_ref().map_or(self.registry.schema(), |custom| &custom.version().schema))
+    }
+
     /// What a strategy is given.
     pub(crate) fn for_strategy(&mut self) -> StrategyContext<'_> {
         StrategyContext {
@@ -82,7 +104,13 @@ impl<'a> Context<'a> {
 
     /// Who writes answers about this resource.
     pub(crate) fn presenter(&self) -> Presenter<'a> {
-        Presenter { resource: self.resource, strategy: self.strategy, encoding: self.encoding, now: self.now }
+        Presenter {
+            resource: self.resource,
+            strategy: self.strategy,
+            custom: self.custom,
+            encoding: self.encoding,
+            now: self.now,
+        }
     }
 
     /// Whether the resource is this one of the core group.
@@ -112,6 +140,8 @@ pub(crate) enum Finish {
         /// How it is shown.
         shape: Shape,
     },
+    /// The written object, converted from the storage version before the write.
+    Converted { code: u16, object: Arc<Object>, shape: Shape },
     /// The last state of an object that is gone, at the revision that took it away.
     Removed(Box<Value>),
     /// This one.

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use coracle_api::decode::{DecodeError, Decoded, Strictness, TypeMeta, decode_json, decode_value};
 use coracle_api::protobuf::Envelope;
-use coracle_api::schema::TypeId;
-use coracle_api::{Body, GroupVersion, Gvk, Registry, Resource, Status, yaml};
+use coracle_api::schema::{Schema, TypeId};
+use coracle_api::{Body, GroupVersion, Gvk, Reason, Registry, Resource, Status, yaml};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -101,6 +101,9 @@ pub(crate) fn read(
 ) -> Result<Decoded, Status> {
     let schema = registry.schema();
     let strictness = Strictness::from(validation);
+    if type_id.is_custom() {
+        return read_custom(schema, request, gvk, strictness);
+    }
     let (meta, decoded) = match (&request.body, body_media(request)?) {
         (Body::Value(body), _) => (meta_of(body), decode_value(schema, type_id, body, strictness)),
         (Body::Bytes(body), BodyMedia::Json) => {
@@ -129,6 +132,40 @@ pub(crate) fn read(
     Ok(Decoded { value, warnings })
 }
 
+/// A custom object has no protobuf form, and must state its kind.
+fn read_custom(
+    schema: &Schema,
+    request: &coracle_api::Request,
+    gvk: &Gvk,
+    strictness: Strictness,
+) -> Result<Decoded, Status> {
+    let bytes: &[u8] = if let Body::Bytes(bytes) = &request.body { bytes } else { b"" };
+    let decoded = match (&request.body, body_media(request)) {
+        (Body::Value(body), _) => decode_value(schema, Schema::CUSTOM_ROOT, body, strictness),
+        (_, Ok(BodyMedia::Json)) => decode_json(schema, Schema::CUSTOM_ROOT, bytes, strictness),
+        (_, Ok(BodyMedia::Yaml)) => decode_value(schema, Schema::CUSTOM_ROOT, &from_yaml(bytes)?, strictness),
+        _ => return Err(unknown_format("application/json, application/yaml")),
+    };
+    let decoded = decoded.map_err(|error| match error {
+        DecodeError::Syntax(_) => unrecognized(gvk, &error, bytes),
+        _ => unreadable(gvk, &error),
+    })?;
+    let meta = meta_of(&decoded.value);
+    if meta.kind.is_empty() {
+        let why = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(bytes));
+        return Err(unrecognized_because(gvk, &why, bytes));
+    }
+    crate::custom::check_kind(&meta, gvk, decoded.value["metadata"]["name"].as_str().unwrap_or_default())?;
+    Ok(decoded)
+}
+
+/// 415, with the media types that the resource accepts.
+pub(crate) fn unknown_format(accepted: &str) -> Status {
+    let message =
+        format!("the body of the request was in an unknown format - accepted media types include: {accepted}");
+    Status::failure(415, Some(Reason::UnsupportedMediaType), message)
+}
+
 /// 400: a body that is not what its kind says.
 fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
     let (kind, version) = (&gvk.kind, &gvk.group_version.version);
@@ -149,7 +186,7 @@ pub(crate) fn set_kind(gvk: &Gvk, value: &mut Value) {
     }
 }
 
-fn meta_of(value: &Value) -> TypeMeta {
+pub(crate) fn meta_of(value: &Value) -> TypeMeta {
     let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
     TypeMeta { api_version: text("apiVersion"), kind: text("kind") }
 }
@@ -190,6 +227,10 @@ fn internal_package(group: &str) -> &str {
 }
 
 fn unrecognized(gvk: &Gvk, error: &DecodeError, body: &[u8]) -> Status {
+    unrecognized_because(gvk, &format!("couldn't get version/kind; json parse error: {error}"), body)
+}
+
+fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
     let shown = match body {
         [] => "<empty>".to_owned(),
         [b'{', ..] => {
@@ -205,10 +246,7 @@ fn unrecognized(gvk: &Gvk, error: &DecodeError, body: &[u8]) -> Status {
             if body.len() > SUMMARY_BYTES { format!("{hex} ...") } else { hex }
         }
     };
-    Status::bad_request(format!(
-        "the object provided is unrecognized (must be of type {}): couldn't get version/kind; json parse error: {error} ({shown})",
-        gvk.kind
-    ))
+    Status::bad_request(format!("the object provided is unrecognized (must be of type {}): {why} ({shown})", gvk.kind))
 }
 
 /// A YAML body as a value.

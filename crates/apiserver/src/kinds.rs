@@ -8,6 +8,7 @@ mod api_service;
 mod config_map;
 mod controller_revision;
 mod csi;
+pub(crate) mod custom_resource_definition;
 mod deployment;
 mod descriptions;
 mod device;
@@ -80,6 +81,7 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
             once!(webhook_configuration::validating())
         }
         ("apiregistration.k8s.io", "apiservices") => once!(api_service::rules()),
+        ("apiextensions.k8s.io", "customresourcedefinitions") => once!(custom_resource_definition::rules()),
         ("coordination.k8s.io", "leases") => once!(lease::rules()),
         ("discovery.k8s.io", "endpointslices") => once!(endpoint_slice::rules()),
         ("metrics.k8s.io", "nodes") => once!(metrics::node_rules()),

@@ -5,7 +5,7 @@
 //!
 //! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until it answers, watches or tunnels:
 //! a proposed transaction is settled by the store, and the machine goes on from a view that has it. A [`Watcher`] is polled with
-//! the current view whenever [`coracle_store::View::last_change`] of its resource has moved, or the time it named has come.
+//! the current view whenever [`Watcher::last_change`] has moved, or the time it named has come.
 
 mod admission;
 pub mod aggregator;
@@ -14,6 +14,7 @@ pub mod audit;
 mod authorize;
 mod callout;
 mod context;
+mod custom;
 mod decode;
 mod discovery;
 mod error;

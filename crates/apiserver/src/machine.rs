@@ -7,7 +7,7 @@ mod collection;
 
 use std::sync::Arc;
 
-use coracle_api::{Object, ObjectKey, Registry, Request, Response, Revision, Status};
+use coracle_api::{Object, ObjectKey, Request, Response, Revision, Status};
 use coracle_base::{Now, Rng};
 use coracle_store::{Applied, Refused, Transaction, View};
 
@@ -15,7 +15,7 @@ use self::collection::Collection;
 use crate::answer::{ListMeta, Listing};
 use crate::authorize::{Access, effective_user};
 use crate::callout::{Asked, Callout};
-use crate::context::{Annotations, Finish, Proposal, Shape, Step};
+use crate::context::{Annotations, Finish, Proposal, Step};
 use crate::route::{self, Routed, Run};
 use crate::watcher::Watcher;
 use crate::webhook::{Calls, WebhookOutcome};
@@ -180,7 +180,6 @@ pub enum TunnelSpec {
 #[derive(Debug)]
 pub struct RequestMachine {
     options: Arc<ServerOptions>,
-    registry: Registry,
     request: Request,
     heartbeats: Heartbeats,
     rng: Rng,
@@ -234,11 +233,9 @@ struct Pending {
 impl RequestMachine {
     /// A machine for a request; `rng` gives uids and generated names.
     pub fn new(options: Arc<ServerOptions>, request: Request, rng: Rng) -> Self {
-        let registry = Registry::builtin();
         let heartbeats = Heartbeats::default();
         Self {
             options,
-            registry,
             request,
             heartbeats,
             calls: Calls::new(rng.clone().fork()),
@@ -317,7 +314,7 @@ impl RequestMachine {
         let rng = self.rng.clone();
         let mut run = Run {
             options: &self.options,
-            registry: &self.registry,
+            registry: &view.registry(),
             request: &self.request,
             view,
             heartbeats: &self.heartbeats,
@@ -393,12 +390,13 @@ impl RequestMachine {
                 let object = Object::new(key, applied.revision, *value, coracle_api::Attributes::new());
                 presenter.object(200, &object)
             }
+            Finish::Converted { code, object, shape } => {
+                let revision =
+                    applied.objects.iter().flatten().next().map_or(applied.revision, |stored| stored.revision());
+                presenter.shaped(code, &Arc::unwrap_or_clone(object).at(revision), shape)
+            }
             Finish::Written { code, write, shape } => match applied.objects.get(write) {
-                Some(Some(object)) if shape == Shape::Object => presenter.object(code, object),
-                Some(Some(object)) => {
-                    let value = object.value(Some(&routed.resource().gvk));
-                    presenter.value(code, &crate::subresource::scale::scale_of(&value))
-                }
+                Some(Some(object)) => presenter.shaped(code, object, shape),
                 _ => Response::from(Status::internal("the write left no object")),
             },
         };
@@ -426,7 +424,7 @@ impl RequestMachine {
     fn delete(&mut self, view: &View, now: Now, mut collection: Box<Collection>) -> Next {
         let mut run = Run {
             options: &self.options,
-            registry: &self.registry,
+            registry: &view.registry(),
             request: &self.request,
             view,
             heartbeats: &self.heartbeats,

@@ -65,7 +65,7 @@ pub struct NodeUsage {
 #[derive(Debug)]
 pub(crate) struct Question {
     resource: Resource,
-    strategy: &'static Rules,
+    strategy: Arc<Rules>,
     encoding: Encoding,
     namespace: String,
     /// Empty for a list.
@@ -81,7 +81,7 @@ pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
     };
     let question = Question {
         resource: context.resource.clone(),
-        strategy: context.strategy,
+        strategy: Arc::clone(context.strategy),
         encoding: context.encoding,
         namespace: context.path.namespace.clone(),
         name: context.path.name.clone(),
@@ -99,7 +99,13 @@ impl Question {
             Err(error) => return Status::internal(format!("what the nodes said cannot be read: {error}")).into(),
         };
         let objects = if self.resource.namespaced { self.of_pods(&usages, view) } else { self.of_nodes(&usages, view) };
-        let presenter = Presenter { resource: &self.resource, strategy: self.strategy, encoding: self.encoding, now };
+        let presenter = Presenter {
+            resource: &self.resource,
+            strategy: &self.strategy,
+            custom: None,
+            encoding: self.encoding,
+            now,
+        };
         match (&self.options, objects.first()) {
             (Some(_), _) => presenter.list(&ListMeta { revision: view.revision(), ..ListMeta::default() }, &objects),
             (None, Some(object)) => presenter.object(200, object),

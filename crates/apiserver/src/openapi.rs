@@ -1,11 +1,14 @@
-//! `/openapi/v3`: the index and the documents of each group and version, made once; an empty one of version 2.
+//! `/openapi/v3` with a document for each group and version, and `/openapi/v2`.
+//!
+//! The server makes the built-in documents once, and a document of custom resources for each request that lacks it.
+//! The hash of such a document comes from the revisions of its definitions, so the index needs no document.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use coracle_api::openapi::{self, DescriptionTable};
-use coracle_api::{Method, Registry, Request, Response, Status};
+use coracle_api::openapi::{self, DescriptionTable, v2};
+use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status};
 
 use crate::ServerOptions;
 use crate::request::negotiate::{clauses, not_acceptable};
@@ -37,8 +40,12 @@ impl OpenApi {
 
 #[derive(Debug)]
 struct Documents {
-    index: Bytes,
+    version: String,
     by_path: BTreeMap<String, Document>,
+    /// The descriptions that the documents of custom resources need.
+    descriptions: String,
+    /// The last document of version 2.
+    version_2: Mutex<Option<Document>>,
 }
 
 #[derive(Debug)]
@@ -57,53 +64,82 @@ impl Documents {
             let hash = openapi::hash(&body);
             by_path.insert(openapi::document_path(group_version), Document { body: body.into(), hash });
         }
-        let hashes = by_path.iter().map(|(path, document)| (path.clone(), document.hash.clone())).collect();
-        Self { index: openapi::index(&hashes).into(), by_path }
+        let descriptions = descriptions.split_inclusive('\n').filter(|line| openapi::describes_custom(line)).collect();
+        Self { version: version.to_owned(), by_path, descriptions, version_2: Mutex::default() }
+    }
+
+    fn hash(&self, registry: &Registry, group_version: &GroupVersion) -> String {
+        let path = openapi::document_path(group_version);
+        if let Some(builtin) = self.by_path.get(&path) {
+            return builtin.hash.clone();
+        }
+        let mut sources = format!("{path} {}", self.version).into_bytes();
+        for definition in registry.definitions_of(&group_version.group) {
+            sources.extend(definition.object.metadata().uid.iter().flat_map(|uid| uid.as_str().bytes()));
+            sources.extend(definition.object.revision().0.to_le_bytes());
+        }
+        openapi::hash(&sources)
+    }
+
+    fn body(&self, registry: &Registry, group_version: &GroupVersion) -> Bytes {
+        if let Some(builtin) = self.by_path.get(&openapi::document_path(group_version)) {
+            return builtin.body.clone();
+        }
+        let table = DescriptionTable::of(&self.descriptions);
+        openapi::document(registry, group_version, &self.version, &|name, field| table.find(name, field)).into()
+    }
+
+    fn index(&self, registry: &Registry) -> Vec<u8> {
+        let all = registry.group_versions().into_iter();
+        openapi::index(&all.map(|one| (openapi::document_path(one), self.hash(registry, one))).collect())
+    }
+
+    fn version_2(&self, registry: &Registry, request: &Request) -> Result<Response, Status> {
+        let (encoding, media) = match request.accept.as_deref() {
+            Some(accept) if accept.starts_with("application/com.github.proto-openapi.spec.v2") => {
+                (v2::Encoding::Protobuf, "application/com.github.proto-openapi.spec.v2.v1.0+protobuf")
+            }
+            _ if accepts_json(request) => (v2::Encoding::Json, "application/json"),
+            _ => return Err(not_acceptable()),
+        };
+        let hash = openapi::hash(&[&self.index(registry), media.as_bytes()].concat());
+        Ok(answer_with(request, media, &hash, &|| {
+            let last = || self.version_2.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(document) = last().as_ref().filter(|document| document.hash == hash) {
+                return document.body.clone();
+            }
+            let all = registry.group_versions().into_iter();
+            let mut documents = all.filter_map(|one| serde_json::from_slice(&self.body(registry, one)).ok());
+            let body = Bytes::from(v2::document(&mut documents, &self.version, encoding));
+            *last() = Some(Document { body: body.clone(), hash: hash.clone() });
+            body
+        }))
     }
 }
 
 /// Answers a path below `/openapi/`.
-pub(crate) fn answer(options: &ServerOptions, request: &Request) -> Result<Response, Status> {
+pub(crate) fn answer(options: &ServerOptions, registry: &Registry, request: &Request) -> Result<Response, Status> {
     let path = request.path.trim_end_matches('/');
-    if path == "/openapi/v2" && request.method == Method::Get {
-        return Ok(version_2(&options.git_version));
+    if path != "/openapi/v2" && !path.starts_with("/openapi/v3") {
+        return Err(Status::unknown_path());
     }
-    let Some(below) = path.strip_prefix("/openapi/v3") else { return Err(Status::unknown_path()) };
     if !matches!(request.method, Method::Get | Method::Head) {
         return Err(Status::method_not_allowed());
     }
     let documents = options.openapi.documents(&options.git_version);
-    if below.is_empty() {
-        return Ok(Response::text(200, documents.index.clone()));
-    }
-    let name = below.trim_start_matches('/');
-    let document = documents.by_path.get(name).ok_or_else(Status::unknown_path)?;
+    let (group, version) = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
+        ["v2"] => return documents.version_2(registry, request),
+        ["v3"] => return Ok(Response::text(200, Bytes::from(documents.index(registry)))),
+        ["v3", "api", version] => ("", version),
+        ["v3", "apis", group, version] => (group, version),
+        _ => return Err(Status::unknown_path()),
+    };
+    let found =
+        registry.versions_of(group).into_iter().find(|one| one.version == version).ok_or_else(Status::unknown_path)?;
     if !accepts_json(request) {
         return Err(not_acceptable());
     }
-    Ok(answer_with(request, name, document))
-}
-
-/// The older document, with nothing in it. kubectl asks it about kinds that the documents of version 3 do not have, and
-/// says of a mistyped `kind` what is wrong only when it is told here, too, that there is none. In protobuf, the one
-/// form in which clients ask for it: `swagger` (1), `info` (2) with `title` (1) and `version` (2).
-fn version_2(version: &str) -> Response {
-    let mut info = Vec::new();
-    text_field(1, "Kubernetes", &mut info);
-    text_field(2, version, &mut info);
-    let mut document = Vec::new();
-    text_field(1, "2.0", &mut document);
-    document.extend([2 << 3 | 2, info.len() as u8]);
-    document.extend(info);
-    let kind = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf".to_owned();
-    Response { status: 200, headers: vec![("content-type", kind)], body: vec![document.into()], ..Response::default() }
-}
-
-/// A protobuf field of a short text (its length takes one byte).
-fn text_field(number: u8, text: &str, out: &mut Vec<u8>) {
-    assert!(text.len() < 64, "a longer text needs a longer length");
-    out.extend([number << 3 | 2, text.len() as u8]);
-    out.extend(text.bytes());
+    Ok(answer_with(request, "application/json", &documents.hash(registry, found), &|| documents.body(registry, found)))
 }
 
 fn accepts_json(request: &Request) -> bool {
@@ -113,13 +149,12 @@ fn accepts_json(request: &Request) -> bool {
 }
 
 /// The document; under its own hash it never changes, under another the right one is told.
-fn answer_with(request: &Request, name: &str, document: &Document) -> Response {
-    let etag = format!("\"{}\"", document.hash);
-    let mut headers =
-        vec![("content-type", "application/json".to_owned()), ("etag", etag.clone()), ("vary", "Accept".to_owned())];
+fn answer_with(request: &Request, media: &str, current: &str, body: &dyn Fn() -> Bytes) -> Response {
+    let etag = format!("\"{current}\"");
+    let mut headers = vec![("content-type", media.to_owned()), ("etag", etag.clone()), ("vary", "Accept".to_owned())];
     match request.param("hash").filter(|hash| !hash.is_empty()) {
-        Some(hash) if hash != document.hash => {
-            headers.push(("location", format!("/openapi/v3/{name}?hash={}", document.hash)));
+        Some(hash) if hash != current => {
+            headers.push(("location", format!("{}?hash={current}", request.path)));
             return Response { status: 301, headers, ..Response::default() };
         }
         Some(_) => headers.push(("cache-control", "public, immutable, max-age=31536000".to_owned())),
@@ -128,5 +163,5 @@ fn answer_with(request: &Request, name: &str, document: &Document) -> Response {
     if request.header("if-none-match") == Some(etag.as_str()) {
         return Response { status: 304, headers, ..Response::default() };
     }
-    Response { status: 200, headers, body: vec![document.body.clone()], ..Response::default() }
+    Response { status: 200, headers, body: vec![body()], ..Response::default() }
 }

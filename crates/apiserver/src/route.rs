@@ -1,5 +1,7 @@
 //! From a request to who answers it: authorization, then the resource and its verb, or a path that is no resource.
 
+use std::sync::Arc;
+
 use coracle_api::{FieldSelector, ObjectKey, Registry, Request, Resource, Response, Status, UserInfo};
 use coracle_base::{Now, Rng};
 use coracle_store::View;
@@ -7,6 +9,7 @@ use coracle_store::View;
 use crate::answer::Presenter;
 use crate::authorize::{Access, Attributes, ResourceAttributes, effective_user};
 use crate::context::{Annotations, Context, Proposal, Step};
+use crate::custom::{self, Custom};
 use crate::request::negotiate::{Encoding, Shown, negotiate};
 use crate::request::path::{self, ResourcePath, Target};
 use crate::request::{Verb, method_word};
@@ -37,7 +40,8 @@ pub(crate) struct Run<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct Routed {
     registry: Registry,
-    pub(crate) strategy: &'static Rules,
+    strategy: Arc<Rules>,
+    custom: Option<Custom>,
     pub(crate) path: ResourcePath,
     pub(crate) encoding: Encoding,
 }
@@ -46,18 +50,25 @@ impl Routed {
     /// The resource.
     pub(crate) fn resource(&self) -> &Resource {
         let ResourcePath { group, version, resource, .. } = &self.path;
-        self.registry.by_path(group, version, resource).expect("the path led to it before")
+        let custom = self.custom.as_ref().map(Custom::resource);
+        custom.or_else(|| self.registry.by_path(group, version, resource)).expect("the path led to it before")
     }
 
     /// Who writes its answer.
     pub(crate) fn presenter(&self, now: Now) -> Presenter<'_> {
-        Presenter { resource: self.resource(), strategy: self.strategy, encoding: self.encoding, now }
+        Presenter {
+            resource: self.resource(),
+            strategy: &self.strategy,
+            custom: self.custom.as_ref(),
+            encoding: self.encoding,
+            now,
+        }
     }
 
     fn context<'a>(&'a self, run: &'a mut Run<'_>) -> Context<'a> {
         Context {
             options: run.options,
-            registry: run.registry,
+            registry: &self.registry,
             request: run.request,
             view: run.view,
             heartbeats: run.heartbeats,
@@ -67,7 +78,8 @@ impl Routed {
             annotations: run.annotations,
             calls: run.calls,
             resource: self.resource(),
-            strategy: self.strategy,
+            strategy: &self.strategy,
+            custom: self.custom.as_ref(),
             path: &self.path,
             encoding: self.encoding,
             waited: run.waited,
@@ -119,7 +131,7 @@ fn without_resource(run: &Run<'_>) -> Result<Response, Status> {
         return response;
     }
     if run.request.path.starts_with("/openapi/") {
-        return openapi::answer(run.options, run.request);
+        return openapi::answer(run.options, run.registry, run.request);
     }
     aggregator::merged(run, &|request| discovery::answer(run.options, run.registry, request))
 }
@@ -133,8 +145,9 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     if let Some(answer) = review::answer(run, &path, verb) {
         return Ok((answer?, None));
     }
-    let Some(resource) = run.registry.by_path(&path.group, &path.version, &path.resource) else {
-        return Err(Status::unknown_path());
+    let resource = match run.registry.by_path(&path.group, &path.version, &path.resource) {
+        Some(resource) => resource,
+        None => custom::unserved(run.registry, &path, &run.request.user.name)?,
     };
     check_scope(resource, &path, verb)?;
     if !path.subresource.is_empty() && !subresource::exists(resource, &path.subresource) {
@@ -150,20 +163,27 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     let shown = match verb {
         Verb::List | Verb::DeleteCollection => Shown::List,
         _ if matches!(path.subresource.as_str(), "binding" | "eviction" | "token") => Shown::Plain,
-        _ if path.resource == "bindings" => Shown::Plain,
+        _ if path.group.is_empty() && path.resource == "bindings" => Shown::Plain,
         _ => Shown::Object,
     };
     let encoding =
         if subresource::is_stream(&path.subresource) { Encoding::JSON } else { negotiate(run.request, shown)? };
-    let strategy: &Rules = kinds::rules_of(&resource.published());
+    let custom = Custom::of(run.registry, resource);
+    let (registry, strategy) = match custom.as_ref().map(Custom::version) {
+        Some(version) => (run.registry.with_schema(Arc::clone(&version.schema)), Arc::clone(&version.rules)),
+        None => (run.registry.clone(), Arc::clone(kinds::rules_of(&resource.published()))),
+    };
     run.warnings.extend(strategy.deprecation.as_deref().map(str::to_owned));
-    let routed = Routed { registry: run.registry.clone(), strategy, path, encoding };
+    let routed = Routed { registry, strategy, custom, path, encoding };
     let mut context = routed.context(run);
-    let step = if routed.path.subresource.is_empty() {
+    let mut step = if routed.path.subresource.is_empty() {
         on_object(&mut context, verb)?
     } else {
         subresource::run(&mut context, verb)?
     };
+    if let (Some(custom), Step::Propose(proposal)) = (&routed.custom, &mut step) {
+        custom.store(run.calls, run.view, proposal)?;
+    }
     Ok((step, Some(routed)))
 }
 
@@ -249,7 +269,12 @@ fn check_scope(resource: &Resource, path: &ResourcePath, verb: Verb) -> Result<(
 pub(crate) fn delete_one(run: &mut Run<'_>, routed: &Routed, key: &ObjectKey) -> Result<Option<Proposal>, Status> {
     let mut context = routed.context(run);
     Ok(match verb::delete_collection::delete_one(&mut context, key)? {
-        Some(Step::Propose(proposal)) => Some(*proposal),
+        Some(Step::Propose(mut proposal)) => {
+            if let Some(custom) = &routed.custom {
+                custom.store(run.calls, run.view, &mut proposal)?;
+            }
+            Some(*proposal)
+        }
         _ => None,
     })
 }

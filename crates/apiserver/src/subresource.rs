@@ -35,6 +35,7 @@ pub(crate) fn is_stream(name: &str) -> bool {
 /// Subresources that Kubernetes has and this server has not yet.
 fn is_absent(resource: &Resource, name: &str) -> bool {
     match &*resource.group_resource.resource {
+        _ if resource.type_id.is_custom() => false,
         "pods" => name == "resize",
         "nodes" => name == "proxy",
         _ => false,

@@ -1,7 +1,8 @@
 //! A watch as a machine: it pulls changes out of views at its own pace and turns them into frames.
 //!
-//! Nothing in the brain knows of it: a driver polls it when [`View::last_change`] of its resource has moved or its time has come.
+//! Nothing in the brain knows of it: a driver polls it when [`Watcher::last_change`] has moved or its time has come.
 
+mod custom;
 mod frame;
 
 use std::collections::VecDeque;
@@ -9,10 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::{GroupResource, Object, Resource, Revision};
+use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
+use coracle_api::{Object, Resource, Revision};
 use coracle_base::{Instant, Now};
 use coracle_store::{Change, View};
 
+use self::custom::Converter;
 use crate::answer::{self, Presenter};
 use crate::context::Context;
 use crate::error;
@@ -20,6 +23,7 @@ use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
 use crate::rules::Rules;
 use crate::verb::list;
+use crate::webhook::Calls;
 
 /// At most this many events in one poll: a slow client's backlog is told in slices, so that no poll takes long.
 const EVENTS_MAX: usize = 256;
@@ -54,7 +58,8 @@ pub struct WatchPoll {
 #[derive(Debug)]
 pub struct Watcher {
     resource: Resource,
-    strategy: &'static Rules,
+    strategy: Arc<Rules>,
+    converter: Option<Converter>,
     encoding: Encoding,
     namespace: Option<String>,
     options: ListOptions,
@@ -79,7 +84,12 @@ impl Watcher {
         let deadline = context.now.mono + timeout;
         let mut watcher = Self {
             resource: context.resource.clone(),
-            strategy: context.strategy,
+            strategy: Arc::clone(context.strategy),
+            converter: context.custom.cloned().map(|custom| Converter {
+                custom,
+                calls: Calls::new(context.rng.clone()),
+                waiting: None,
+            }),
             encoding: context.encoding,
             namespace,
             options,
@@ -95,15 +105,18 @@ impl Watcher {
             Begin::After(revision) => watcher.position = revision,
             Begin::WithCurrent => {
                 let all = context.view.list(&watcher.resource.group_resource, watcher.namespace.as_deref());
-                watcher.initial = Some(all.filter(|object| watcher.takes(object)).cloned().collect());
+                // The selectors see a custom object only after its conversion.
+                let taken = all.filter(|object| context.custom.is_some() || watcher.takes(object));
+                watcher.initial = Some(taken.cloned().collect());
             }
         }
         watcher
     }
 
-    /// The resource that is watched: poll when [`View::last_change`] of it has moved.
-    pub fn resource(&self) -> &GroupResource {
-        &self.resource.group_resource
+    /// The last change in a view that concerns this watch: of its resource, or of a definition. Poll when it has moved.
+    pub fn last_change(&self, view: &View) -> Revision {
+        let own = view.last_change(&self.resource.group_resource);
+        if self.converter.is_some() { own.max(view.last_change(&CUSTOM_RESOURCE_DEFINITIONS)) } else { own }
     }
 
     /// The headers of the answer that the frames follow, names in lower case.
@@ -122,15 +135,25 @@ impl Watcher {
     /// Tells what is new in a view.
     pub fn poll(&mut self, view: &View, now: Now) -> WatchPoll {
         let mut told = Told::default();
-        self.tell_initial(now, &mut told);
-        if told.is_full() {
-            // There may be changes behind what was there at the start.
-            told.full = true;
+        let mut converts = false;
+        if let Some(mut converter) = self.converter.take() {
+            self.tell_converted(&mut converter, view, now, &mut told);
+            converts = converter.calls.is_waiting();
+            self.converter = Some(converter);
         } else {
-            self.tell_changes(view, now, &mut told);
+            self.tell_initial(now, &mut told);
+            if told.is_full() {
+                // There may be changes behind what was there at the start.
+                told.full = true;
+            } else {
+                self.tell_changes(view, now, &mut told);
+            }
         }
         if now.mono >= self.deadline {
             return WatchPoll { frames: told.frames, closed: true, wake_at: None };
+        }
+        if converts {
+            return WatchPoll { frames: told.frames, closed: false, wake_at: Some(self.deadline) };
         }
         if !told.full && !told.closed && self.options.bookmarks && now.mono >= self.next_bookmark {
             let frame = self.bookmark(now, frame::InitialEventsEnd::No);
@@ -211,7 +234,8 @@ impl Watcher {
     }
 
     fn presenter(&self, now: Now) -> Presenter<'_> {
-        Presenter { resource: &self.resource, strategy: self.strategy, encoding: self.encoding, now }
+        // Only lists and Scales need the definition.
+        Presenter { resource: &self.resource, strategy: &self.strategy, custom: None, encoding: self.encoding, now }
     }
 }
 

@@ -2,10 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use coracle::api::yaml;
+use coracle::api::{Registry, yaml};
 use serde_json::Value;
+
+use crate::connection::Connection;
+
+/// How long a custom kind may be missing from discovery: its definition may be the object before it.
+const DISCOVERY_WAIT: Duration = Duration::from_secs(3);
+const DISCOVERY_PAUSE: Duration = Duration::from_millis(20);
 
 /// What was read.
 #[derive(Debug, Default)]
@@ -86,10 +93,33 @@ fn read_file(path: &Path, manifests: &mut Manifests) -> Result<()> {
         }
     }
     // What can have no place in a cluster is said before one is started.
-    for object in &manifests.objects[before..] {
+    for object in manifests.objects[before..].iter().filter(|object| !is_custom(object)) {
         coracle::object_path(object).with_context(|| format!("cannot read {}", path.display()))?;
     }
     Ok(())
+}
+
+/// Whether only a running cluster can know the kind of a named object.
+pub(crate) fn is_custom(object: &Value) -> bool {
+    let group = object["apiVersion"].as_str().and_then(|version| version.split_once('/'));
+    object["metadata"]["name"].is_string() && group.is_some_and(|(group, _)| Registry::builtin().may_define(group))
+}
+
+/// The path at which an object is applied. Discovery knows the plural and the scope of a custom kind.
+pub(crate) async fn path(connection: &Connection, object: &Value) -> Result<String> {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let (root, started) = (format!("/apis/{}", text(&object["apiVersion"])), tokio::time::Instant::now());
+    while is_custom(object) && started.elapsed() < DISCOVERY_WAIT {
+        let discovery = connection.get(&root).await.unwrap_or_default();
+        let mut resources = discovery["resources"].as_array().into_iter().flatten();
+        if let Some(found) = resources.find(|one| one["kind"] == object["kind"] && !text(&one["name"]).contains('/')) {
+            let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
+            let scope = if found["namespaced"] == true { format!("/namespaces/{namespace}") } else { String::new() };
+            return Ok(format!("{root}{scope}/{}/{}", text(&found["name"]), text(&object["metadata"]["name"])));
+        }
+        tokio::time::sleep(DISCOVERY_PAUSE).await;
+    }
+    Ok(coracle::object_path(object)?)
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ pub(crate) async fn until_ready(
 ) -> Result<()> {
     let watched: Vec<&Value> = objects
         .iter()
+        .filter(|object| !crate::manifest::is_custom(object))
         .filter(|object| matches!(object["kind"].as_str(), Some("Deployment" | "Pod" | "ReplicaSet")))
         .collect();
     if watched.is_empty() {

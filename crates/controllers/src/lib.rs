@@ -13,6 +13,7 @@ mod queue;
 mod workload;
 
 mod cluster_role_aggregation;
+mod custom_resource_definition;
 mod deployment;
 mod endpoint_slice;
 mod endpoint_slice_mirroring;
@@ -38,6 +39,7 @@ use coracle_base::Rng;
 pub use cluster_role_aggregation::ClusterRoleAggregationController;
 pub use controller::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch, Watched};
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
+pub use custom_resource_definition::{CrdFinalizer, CrdNamingController};
 pub use deployment::DeploymentController;
 pub use endpoint_slice::EndpointSliceController;
 pub use endpoint_slice_mirroring::EndpointSliceMirroringController;
@@ -70,6 +72,8 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(NodeLifecycleController::default()),
         Box::new(TaintEvictionController::default()),
         Box::new(PodGarbageCollector::default()),
+        Box::new(CrdNamingController),
+        Box::new(CrdFinalizer),
         Box::new(GarbageCollector),
         Box::new(EndpointSliceMirroringController::new(rng.fork())),
         Box::new(JobController::new(rng.fork())),

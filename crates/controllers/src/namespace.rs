@@ -93,6 +93,10 @@ impl Content {
     fn of(view: &View, namespace: &str) -> Self {
         let mut content = Self { counts: BTreeMap::new(), finalizers: BTreeMap::new(), standing: Vec::new() };
         let mut resources = view.resources();
+        // No request can delete the objects of a definition that was removed by force, so they hold no namespace.
+        let registry = view.registry();
+        resources
+            .retain(|resource| registry.is_reserved(&resource.group) || registry.by_group_resource(resource).is_some());
         resources.sort_by_key(|resource| *resource != PODS);
         for resource in resources {
             let count = view.count(&resource, Some(namespace));

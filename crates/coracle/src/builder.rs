@@ -59,6 +59,8 @@ pub struct ClusterBuilder {
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) clock: ClusterClock,
     pub(crate) seed: Option<u64>,
+    /// The manifests of [`Self::crd`], or the reason why one does not serialise.
+    definitions: Vec<Result<String, String>>,
     pub(crate) images: Vec<Image>,
     pub(crate) capacity: Option<Capacity>,
     #[cfg(feature = "wasm")]
@@ -236,6 +238,19 @@ impl ClusterBuilder {
         self
     }
 
+    /// Installs a CustomResourceDefinition, which is established when [`Self::start`] returns.
+    ///
+    /// Takes a typed definition such as kube's `Widget::crd()`, a JSON value, or a string of YAML with one or more definitions.
+    #[must_use]
+    pub fn crd(mut self, definition: impl serde::Serialize) -> Self {
+        self.definitions.push(match serde_json::to_value(definition) {
+            Ok(serde_json::Value::String(yaml)) => Ok(yaml),
+            Ok(value) => Ok(value.to_string()),
+            Err(error) => Err(format!("a CustomResourceDefinition is no JSON: {error}")),
+        });
+        self
+    }
+
     /// Gives every node an image, built in: it is always there and need not be imported.
     #[must_use]
     pub fn image(mut self, name: impl Into<String>, bytes: impl Into<Arc<[u8]>>) -> Self {
@@ -348,9 +363,18 @@ impl ClusterBuilder {
     /// # Errors
     ///
     /// When the address is taken, the directory cannot be used or is in use, what it holds is damaged or newer, or the
-    /// runtime cannot be started.
-    pub async fn start(self) -> Result<Cluster, Error> {
-        start::start(self).await
+    /// runtime cannot be started. Also when the API server refuses a definition of [`Self::crd`].
+    pub async fn start(mut self) -> Result<Cluster, Error> {
+        let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
+        let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
+        let cluster = start::start(self).await?;
+        for manifest in manifests {
+            if let Err(error) = cluster.apply(&manifest).await {
+                cluster.shutdown().await;
+                return Err(error);
+            }
+        }
+        Ok(cluster)
     }
 
     /// How many members the process has.

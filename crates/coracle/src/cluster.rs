@@ -1,5 +1,7 @@
 //! A running cluster, as an embedding program sees it.
 
+mod diagnosis;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,7 +9,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, SystemTime};
 
 use coracle_api::registry::Registry;
-use coracle_api::{Method, Request, Resource, Response, Status, UserInfo};
+use coracle_api::{Method, Request, Response, Status, UserInfo};
 use coracle_base::Timestamp;
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
@@ -26,6 +28,8 @@ use crate::{ClusterBuilder, Error, ErrorKind, data_plane, presence, start};
 const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 /// How long a transfer of the lead may take.
 const LEAD_WAIT: Duration = Duration::from_secs(10);
+/// How long the controller may take to accept or refuse the names of a CustomResourceDefinition.
+const NAMES_WAIT: Duration = Duration::from_secs(30);
 /// What a member hears that the others have removed.
 const REMOVED: &str =
     "this member was removed from the cluster; to join anew, delete its data: `coracle down --delete-data`";
@@ -232,18 +236,19 @@ impl Cluster {
     }
 
     /// Applies every object of a YAML or JSON text, in order, as `kubectl apply --server-side` does, with the field manager
-    /// `coracle`. Objects without a namespace go to `default`.
+    /// `coracle`. Objects without a namespace go to `default`. A CustomResourceDefinition is established before the next object
+    /// is applied.
     ///
     /// # Errors
     ///
-    /// For a text that is no YAML, a kind that is not served, and the first refusal of the API server; what was applied
-    /// before stays.
+    /// For a text that is no YAML, a kind that is not served, a definition whose names are in use, and the first refusal of the
+    /// API server. The objects before it stay.
     pub async fn apply(&self, manifest: &str) -> ClusterResult<Vec<Value>> {
         let documents = coracle_api::yaml::parse_documents(manifest.as_bytes())
             .map_err(|source| Error::new(ErrorKind::Invalid, source.to_string()))?;
         let mut applied = Vec::new();
         for document in documents {
-            let path = object_path(&document)?;
+            let path = path_in(&self.process().view().registry(), &document)?;
             let request = Request::new(Method::Patch, path, UserInfo::admin("admin"))
                 .query("fieldManager", "coracle")
                 .query("force", "true")
@@ -251,12 +256,29 @@ impl Cluster {
                 .content_type("application/apply-patch+yaml")
                 .json(document);
             let response = self.process().respond(request).await;
-            match response.failure() {
-                Some(status) => return Err(Error::api(&status)),
-                None => applied.push(response.value()),
+            if let Some(status) = response.failure() {
+                return Err(Error::api(&status));
             }
+            let object = response.value();
+            if object["apiVersion"] == "apiextensions.k8s.io/v1" {
+                self.until_established(object["metadata"]["name"].as_str().unwrap_or_default()).await?;
+            }
+            applied.push(object);
         }
         Ok(applied)
+    }
+
+    async fn until_established(&self, name: &str) -> ClusterResult<()> {
+        let what = format!("CustomResourceDefinition {name:?} is not established");
+        let mut conflict = None;
+        let decided = |view: &View| {
+            view.registry().definition_named(name).is_some_and(|definition| {
+                conflict = definition.conflict().map(str::to_owned);
+                conflict.is_some() || definition.is_accepted()
+            })
+        };
+        self.until(NAMES_WAIT, &what, decided).await?;
+        conflict.map_or(Ok(()), |why| Err(Error::new(ErrorKind::Api, format!("{what}: {why}"))))
     }
 
     /// Waits until an object (`deployment/web`, or `deployment/web` in another namespace as `shop/deployment/web`) has a
@@ -264,7 +286,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When it has not within `timeout`, or when the kind is not served.
+    /// When it has not within `timeout`, or when the kind is not served. After a timeout the error says whether the object exists,
+    /// its status, why its pods do not run, and the last warnings among their Events.
     pub async fn wait_for(&self, object: &str, condition: &str, timeout: Duration) -> ClusterResult<()> {
         let parts: Vec<&str> = object.split('/').collect();
         let (namespace, kind, name) = match parts.as_slice() {
@@ -272,11 +295,19 @@ impl Cluster {
             [namespace, kind, name] => (*namespace, *kind, *name),
             _ => return Err(Error::new(ErrorKind::Invalid, format!("{object:?} is not KIND/NAME"))),
         };
-        let resource = find_resource(kind)?;
+        let registry = self.process().view().registry();
+        let resource = registry.by_name(kind).ok_or_else(|| {
+            Error::new(ErrorKind::Invalid, format!("the server doesn't have a resource type {kind:?}"))
+        })?;
         let namespace = if resource.namespaced { namespace } else { "" };
         let key = coracle_api::ObjectKey::new(resource.group_resource.clone(), namespace, name);
         let met = |view: &View| view.object(&key).is_some_and(|object| is_met(&object.value(None), condition));
-        self.until(timeout, &format!("{object} is not {condition}"), met).await
+        self.until(timeout, &format!("{object} is not {condition}"), met).await.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => {
+                Error::new(ErrorKind::Timeout, format!("{error}{}", diagnosis::of(&self.process().view(), &key)))
+            }
+            _ => error,
+        })
     }
 
     /// Gives the cluster's nodes an image: a WebAssembly module or component, binary or text.
@@ -543,27 +574,16 @@ impl ClusterMember<'_> {
     }
 }
 
-/// A resource by any of its names: plural, singular, short name or kind.
-fn find_resource(name: &str) -> ClusterResult<Resource> {
-    let lower = name.to_lowercase();
-    let registry = Registry::builtin();
-    let named = |resource: &&Resource| {
-        resource.group_resource.resource == lower || resource.singular == lower || resource.short_names.contains(&lower)
-    };
-    registry
-        .resources()
-        .iter()
-        .find(named)
-        .cloned()
-        .ok_or_else(|| Error::new(ErrorKind::Invalid, format!("the server doesn't have a resource type {name:?}")))
-}
-
 /// The path that an object of a manifest is applied at; objects without a namespace go to `default`.
 ///
 /// # Errors
 ///
-/// When it has no apiVersion, kind or name, or its kind is not served.
+/// When it has no apiVersion, kind or name, or its kind is not built in.
 pub fn object_path(object: &Value) -> ClusterResult<String> {
+    path_in(&Registry::builtin(), object)
+}
+
+fn path_in(registry: &Registry, object: &Value) -> ClusterResult<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (api_version, kind) = (text(&object["apiVersion"]), text(&object["kind"]));
     let name = text(&object["metadata"]["name"]);
@@ -572,10 +592,11 @@ pub fn object_path(object: &Value) -> ClusterResult<String> {
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     let version = coracle_api::GroupVersion::parse(&api_version);
-    let registry = Registry::builtin();
     let resource = version.as_ref().and_then(|v| registry.by_gvk(&v.group, &v.version, &kind));
     let Some(resource) = resource else {
-        let message = format!("no matches for kind {kind:?} in version {api_version:?}");
+        let is_custom = version.is_some_and(|version| registry.may_define(&version.group));
+        let advice = if is_custom { "; install its CustomResourceDefinition first" } else { "" };
+        let message = format!("no matches for kind {kind:?} in version {api_version:?}{advice}");
         return Err(Error::new(ErrorKind::Api, message));
     };
     let root = if resource.group_resource.group.is_empty() {
@@ -601,7 +622,12 @@ fn is_met(object: &Value, condition: &str) -> bool {
     if observed < generation {
         return false;
     }
-    let has = |condition: &Value| condition["type"] == name && condition["status"] == wanted;
+    let has = |condition: &Value| {
+        let is_current = condition["observedGeneration"].as_i64().is_none_or(|observed| observed >= generation);
+        condition["type"] == name
+            && condition["status"] == wanted
+            && (is_current || status["observedGeneration"].is_i64())
+    };
     let is_field = match &status[name] {
         Value::String(text) => text == wanted,
         Value::Null => false,

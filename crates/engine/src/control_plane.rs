@@ -2,14 +2,13 @@
 
 mod propose;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::registry::Registry;
+use coracle_api::Revision;
 use coracle_api::settings::{ClusterSettings, SettingsObject};
-use coracle_api::{GroupResource, Revision};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_controllers::{Controller, Manager};
@@ -76,7 +75,6 @@ pub struct ControlPlane {
     pub(crate) options: ControlPlaneOptions,
     pub(crate) levels: Levels,
     pub(crate) removal: Removal,
-    registry: Registry,
     raft: raft::Member,
     store: Store,
     view: View,
@@ -133,7 +131,6 @@ impl ControlPlane {
         let raft = raft::Member::new(now, options.raft.clone(), log, rng.fork());
         let forwards = Forwards::new(Rng::seeded(options.seed ^ BOOT).next_u64());
         Self {
-            registry: Registry::builtin(),
             raft,
             view,
             store,
@@ -428,8 +425,8 @@ impl ControlPlane {
             return;
         }
         let manager = Manager::new((self.options.controllers)(&self.options.server, &mut self.rng));
-        let (registry, member) = (self.registry.clone(), (self.options.raft.id, Arc::clone(&self.options.server)));
-        let leader = Leader::new(manager, &self.view, registry, member, self.rng.fork(), self.next_action, now);
+        let member = (self.options.raft.id, Arc::clone(&self.options.server));
+        let leader = Leader::new(manager, &self.view, member, self.rng.fork(), self.next_action, now);
         self.leader = Some(leader);
         // A new leader has everything that was committed before its term.
         self.current = true;
@@ -438,15 +435,10 @@ impl ControlPlane {
     /// Tells the leader what changed since a view.
     fn observe(&mut self, before: &View) {
         let Some(leader) = &mut self.leader else { return };
-        // A resource whose last object went has none now: it counts among those from before.
-        let resources: BTreeSet<GroupResource> = self.view.resources().into_iter().chain(before.resources()).collect();
         let before = before.revision();
-        for resource in resources {
-            if self.view.last_change(&resource) <= before {
-                continue;
-            }
+        for resource in self.view.changed_after(before) {
             // The window always reaches back to the entry before: it is trimmed in whole entries.
-            for change in self.view.changes_after(&resource, before).unwrap_or_default() {
+            for change in self.view.changes_after(resource, before).unwrap_or_default() {
                 leader.observe(&self.view, &change);
             }
         }

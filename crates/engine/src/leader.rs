@@ -102,7 +102,6 @@ impl Leader {
     pub(crate) fn new(
         manager: Manager,
         view: &View,
-        registry: Registry,
         (member, options): (MemberId, Arc<ServerOptions>),
         rng: Rng,
         first_action: u64,
@@ -115,7 +114,7 @@ impl Leader {
             series: SeriesRecorder::default(),
             instance: format!("{SCHEDULER}-{}", member.0),
             rng,
-            registry,
+            registry: view.registry(),
             options,
             flights: BTreeMap::new(),
             awaited: BTreeMap::new(),
@@ -184,6 +183,7 @@ impl Leader {
 
     /// Does a slice of the work and returns the requests that come of it.
     pub(crate) fn run(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
+        self.registry = view.registry();
         self.expire(now);
         self.more = false;
         if self.awaited.len() < ACTIONS_IN_FLIGHT_MAX {
@@ -352,7 +352,7 @@ impl Leader {
 fn manager_of(user: &str) -> &'static str {
     match user {
         SCHEDULER => SCHEDULER_MANAGER,
-        SERVER => SERVER_MANAGER,
+        SERVER | "crd-naming-controller" | "crd-finalizer" => SERVER_MANAGER,
         ROLE_AGGREGATION => ROLE_AGGREGATION,
         _ => MANAGER,
     }

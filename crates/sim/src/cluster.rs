@@ -3,7 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use coracle_api::registry::Registry;
 use coracle_api::{Method, ObjectKey, Request, Resource, Response, UserInfo};
 use coracle_base::{Instant, Rng};
 use coracle_raft::MemberId;
@@ -169,7 +168,8 @@ impl TestCluster {
     // Requests.
 
     /// Applies objects: YAML as `kubectl apply --server-side` does, or lines as `deployment/web replicas=3 image=x` where an
-    /// object that is there is changed by what the line names; or a `pod`. Does not wait for what comes of it.
+    /// object that is there is changed by what the line names; or a `pod`. Waits only until the names of a
+    /// CustomResourceDefinition are accepted or refused.
     ///
     /// # Panics
     ///
@@ -181,12 +181,21 @@ impl TestCluster {
         for (name, bytes) in &what.images {
             self.image(name, bytes);
         }
-        let requests = manifest::requests(&what.text, |key| self.view().object(key).is_some());
-        for request in requests {
+        for object in manifest::objects(&what.text) {
+            let request = manifest::request(self.view(), object);
             let (method, path) = (request.method, request.path.clone());
             let response = self.request(request);
             if let Some(status) = response.failure() {
                 panic!("{method:?} {path}: {}", status.message);
+            }
+            if let Some(name) = path.strip_prefix("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/") {
+                self.run_until(|cluster| {
+                    cluster
+                        .view()
+                        .registry()
+                        .definition_named(name)
+                        .is_some_and(|found| found.is_accepted() || found.conflict().is_some())
+                });
             }
         }
     }
@@ -209,15 +218,15 @@ impl TestCluster {
     #[track_caller]
     pub fn apply_via(&mut self, member: MemberId, lines: &str) -> Vec<Ticket> {
         let m = self.world.place(member);
-        let requests = manifest::requests(lines, |key| self.view().object(key).is_some());
-        requests.into_iter().map(|request| self.submit_to(m, request, None)).collect()
+        let objects = manifest::objects(lines).into_iter();
+        objects.map(|object| self.submit_to(m, manifest::request(self.view(), object), None)).collect()
     }
 
     /// Deletes an object through a member, without waiting.
     #[track_caller]
     pub fn delete_via(&mut self, member: MemberId, object: &str, propagation: Propagation) -> Ticket {
         let m = self.world.place(member);
-        self.submit_to(m, deletion(object, propagation), None)
+        self.submit_to(m, deletion(self.view(), object, propagation), None)
     }
 
     /// Makes a request, and runs until it is answered. Without a user it is the administrator's.
@@ -273,7 +282,7 @@ impl TestCluster {
     /// When the API server refuses.
     #[track_caller]
     pub fn delete(&mut self, object: &str, propagation: Propagation) {
-        let response = self.request(deletion(object, propagation));
+        let response = self.request(deletion(self.view(), object, propagation));
         if let Some(status) = response.failure() {
             panic!("{object}: {}", status.message);
         }
@@ -283,7 +292,7 @@ impl TestCluster {
     /// any member. It must hear of every change once.
     #[track_caller]
     pub fn follow(&mut self, resource: &str, namespace: Option<&str>) {
-        let resource = manifest::resource(resource);
+        let resource = manifest::resource(self.view(), resource);
         let everywhere = Resource { namespaced: resource.namespaced && namespace.is_some(), ..resource.clone() };
         let key = ObjectKey::new(resource.group_resource.clone(), namespace.unwrap_or_default(), "");
         self.world.follow(&resource, manifest::path(&everywhere, &key), namespace.map(ToOwned::to_owned));
@@ -320,14 +329,14 @@ impl TestCluster {
     /// An object as the API shows it: `pod/web`, or in another namespace `shop/pod/web`.
     #[track_caller]
     pub fn get(&self, object: &str) -> Option<Value> {
-        let (resource, key) = find(object);
+        let (resource, key) = find(self.view(), object);
         self.view().object(&key).map(|object| object.value(Some(&resource.gvk)))
     }
 
     /// The objects of a resource in every namespace, in the order of their names.
     #[track_caller]
     pub fn list(&self, resource: &str) -> Vec<Value> {
-        let resource = manifest::resource(resource);
+        let resource = manifest::resource(self.view(), resource);
         self.view().list(&resource.group_resource, None).map(|object| object.value(Some(&resource.gvk))).collect()
     }
 
@@ -429,7 +438,7 @@ impl TestCluster {
             assert_eq!(what, "pods", "there is no such text");
             return render::pods(self.view(), None);
         }
-        let (_, key) = find(object);
+        let (_, key) = find(self.view(), object);
         match what {
             "timeline" => self.world.timelines.pod(&key).map(render::timeline).unwrap_or_default(),
             "states" => self.world.timelines.pod(&key).map(render::states).unwrap_or_default(),
@@ -451,30 +460,25 @@ impl TestCluster {
 
 /// The request that deletes an object.
 #[track_caller]
-fn deletion(object: &str, propagation: Propagation) -> Request {
-    let (resource, key) = find(object);
+fn deletion(view: &View, object: &str, propagation: Propagation) -> Request {
+    let (resource, key) = find(view, object);
     let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": format!("{propagation:?}")});
     Request::new(Method::Delete, manifest::path(&resource, &key), UserInfo::default()).json(options)
 }
 
 /// The resource and key of `pod/web` or `shop/pod/web`.
 #[track_caller]
-fn find(object: &str) -> (Resource, ObjectKey) {
+fn find(view: &View, object: &str) -> (Resource, ObjectKey) {
     let parts: Vec<&str> = object.split('/').collect();
     let (namespace, kind, name) = match parts.as_slice() {
         [kind, name] => ("default", *kind, *name),
         [namespace, kind, name] => (*namespace, *kind, *name),
         _ => panic!("{object:?} is not KIND/NAME"),
     };
-    let resource = manifest::resource(kind);
+    let resource = manifest::resource(view, kind);
     let namespace = if resource.namespaced { namespace } else { "" };
     let key = ObjectKey::new(resource.group_resource.clone(), namespace, name);
     (resource, key)
-}
-
-/// The built-in kinds.
-pub(crate) fn registry() -> Registry {
-    Registry::builtin()
 }
 
 impl Drop for TestCluster {

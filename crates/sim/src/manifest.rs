@@ -1,10 +1,9 @@
 //! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs, where what every object of the kind
 //! needs is filled in.
 
-use coracle_api::{Method, ObjectKey, Request, Resource, UserInfo, yaml};
+use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo, yaml};
+use coracle_store::View;
 use serde_json::{Value, json};
-
-use crate::cluster::registry;
 
 /// What a test applies: text, and the images that it is about.
 #[derive(Clone, Debug, Default)]
@@ -61,14 +60,8 @@ impl Manifest {
 
 /// The resource of any of its names: plural, singular, short name or kind.
 #[track_caller]
-pub(crate) fn resource(name: &str) -> Resource {
-    let lower = name.to_lowercase();
-    let named = |resource: &&Resource| {
-        resource.group_resource.resource == lower || resource.singular == lower || resource.short_names.contains(&lower)
-    };
-    let registry = registry();
-    let found = registry.resources().iter().find(named).cloned();
-    found.unwrap_or_else(|| panic!("there is no resource {name:?}"))
+pub(crate) fn resource(view: &View, name: &str) -> Resource {
+    view.registry().by_name(name).cloned().unwrap_or_else(|| panic!("there is no resource {name:?}"))
 }
 
 /// The path of an object, or of its collection when its name is empty.
@@ -83,20 +76,32 @@ pub(crate) fn path(resource: &Resource, key: &ObjectKey) -> String {
     if key.name.is_empty() { path } else { format!("{path}/{}", key.name) }
 }
 
-/// The requests that apply a text.
+/// The objects of a text: its YAML documents, or its lines as strings.
 #[track_caller]
-pub(crate) fn requests(text: &str, exists: impl Fn(&ObjectKey) -> bool) -> Vec<Request> {
-    if text.contains("apiVersion") {
-        let documents = yaml::parse_documents(text.as_bytes()).expect("the manifest is YAML");
-        return documents.into_iter().map(server_side).collect();
-    }
+pub(crate) fn objects(text: &str) -> Vec<Value> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    lines.map(|line| of_line(line, &exists)).collect()
+    let is_short = |line: &str| {
+        line.split_once('/').is_some_and(|(kind, _)| kind.chars().all(|c| c.is_alphanumeric() || c == '.'))
+    };
+    if text.contains("apiVersion") && !lines.clone().all(is_short) {
+        return yaml::parse_documents(text.as_bytes()).expect("the manifest is YAML");
+    }
+    lines.map(Value::from).collect()
 }
 
-fn server_side(object: Value) -> Request {
+/// The request that applies one of [`objects`].
+pub(crate) fn request(view: &View, object: Value) -> Request {
+    match object {
+        Value::String(line) => of_line(view, &line),
+        object => server_side(view, object),
+    }
+}
+
+fn server_side(view: &View, object: Value) -> Request {
     let kind = object["kind"].as_str().expect("an object has a kind");
-    let resource = resource(kind);
+    let of = object["apiVersion"].as_str().and_then(GroupVersion::parse).expect("an object has an apiVersion");
+    let resource = view.registry().by_gvk(&of.group, &of.version, kind).cloned();
+    let resource = resource.unwrap_or_else(|| panic!("there is no kind {kind:?} in {of}"));
     let name = object["metadata"]["name"].as_str().expect("an object has a name");
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
     let key = ObjectKey::new(resource.group_resource.clone(), namespace, name);
@@ -108,21 +113,26 @@ fn server_side(object: Value) -> Request {
         .json(object)
 }
 
-fn of_line(line: &str, exists: &impl Fn(&ObjectKey) -> bool) -> Request {
+fn of_line(view: &View, line: &str) -> Request {
     let mut words = line.split_whitespace();
     let (kind, name) = words.next().and_then(|word| word.split_once('/')).expect("a line starts with KIND/NAME");
-    let resource = resource(kind);
+    let resource = resource(view, kind);
     let fields: Vec<(&str, &str)> = words.map(|word| word.split_once('=').expect("a field is NAME=VALUE")).collect();
     let namespace = fields.iter().find(|(field, _)| *field == "namespace").map_or("default", |(_, value)| value);
     let key = ObjectKey::new(resource.group_resource.clone(), if resource.namespaced { namespace } else { "" }, name);
-    let there = exists(&key);
+    let there = view.object(&key).is_some();
     let mut object = if there { json!({}) } else { template(&resource, &key) };
     for (field, value) in fields.into_iter().filter(|(field, _)| *field != "namespace") {
         set(&mut object, &resource, field, value);
     }
     if there {
+        let media = if resource.type_id.is_custom() {
+            "application/merge-patch+json"
+        } else {
+            "application/strategic-merge-patch+json"
+        };
         return Request::new(Method::Patch, path(&resource, &key), UserInfo::default())
-            .content_type("application/strategic-merge-patch+json")
+            .content_type(media)
             .json(object);
     }
     let collection = ObjectKey::new(key.resource.clone(), &key.namespace, "");

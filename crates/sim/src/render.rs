@@ -49,7 +49,7 @@ pub(crate) fn events(view: &View, key: &ObjectKey) -> String {
     let mut events: Vec<Value> = view
         .list(&EVENTS, None)
         .map(|event| event.value(None))
-        .filter(|event| event["involvedObject"]["name"] == *key.name && is_of(event, key))
+        .filter(|event| event["involvedObject"]["name"] == *key.name && is_of(view, event, key))
         .collect();
     // An Event's name ends in the time of its first occurrence, whose last 20 bits (a millisecond) are drawn.
     events.sort_by_key(|event| {
@@ -71,10 +71,10 @@ pub(crate) fn events(view: &View, key: &ObjectKey) -> String {
     text
 }
 
-fn is_of(event: &Value, key: &ObjectKey) -> bool {
+fn is_of(view: &View, event: &Value, key: &ObjectKey) -> bool {
     let kind = event["involvedObject"]["kind"].as_str().unwrap_or_default();
     let namespace = event["involvedObject"]["namespace"].as_str().unwrap_or_default();
-    crate::manifest::resource(kind).group_resource == key.resource && namespace == &*key.namespace
+    crate::manifest::resource(view, kind).group_resource == key.resource && namespace == &*key.namespace
 }
 
 /// A line for each condition: `Available=True MinimumReplicasAvailable`.

@@ -12,6 +12,8 @@ use coracle_api::{Object, Revision};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::registries::Registries;
+
 /// How much larger than the body a decoded object and its entry are, roughly: with all that it has, and with what a type of its own reads.
 const WHOLE_FACTOR: usize = 4;
 const READ_FACTOR: usize = 1;
@@ -20,6 +22,7 @@ const READ_FACTOR: usize = 1;
 pub(crate) struct TypedCache {
     bytes_max: usize,
     entries: Mutex<Entries>,
+    pub(crate) registries: Registries,
 }
 
 #[derive(Default)]
@@ -41,7 +44,7 @@ struct Typed {
 
 impl TypedCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, entries: Mutex::default() }
+        Self { bytes_max, entries: Mutex::default(), registries: Registries::default() }
     }
 
     /// The typed view of an object; `None` when it does not decode.

@@ -8,6 +8,7 @@ mod apply;
 mod cache;
 mod codec;
 mod pools;
+mod registries;
 mod root;
 mod settlement;
 mod state;

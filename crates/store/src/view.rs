@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::{fmt, iter};
 
-use coracle_api::{GroupResource, Object, ObjectKey, Revision, Uid};
+use coracle_api::{GroupResource, Object, ObjectKey, Registry, Revision, Uid};
 use coracle_base::Timestamp;
 use serde::de::DeserializeOwned;
 
@@ -72,6 +72,11 @@ impl View {
         self.time
     }
 
+    /// The built-in kinds and the custom resources that this state defines.
+    pub fn registry(&self) -> Registry {
+        self.cache.registries.of(self)
+    }
+
     /// The object of a key.
     pub fn object(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
         self.root.object(key)
@@ -117,6 +122,11 @@ impl View {
     pub fn resources(&self) -> Vec<GroupResource> {
         let used = self.root.tables().filter(|(_, table)| table.count(None) > 0);
         used.map(|(resource, _)| GroupResource::clone(resource)).collect()
+    }
+
+    /// The resources with a change after a revision, also those whose last object went.
+    pub fn changed_after(&self, after: Revision) -> impl Iterator<Item = &GroupResource> {
+        self.root.tables().filter(move |(_, table)| table.last_change > after).map(|(resource, _)| &**resource)
     }
 
     /// The objects that name `owner` in their owner references, of any resource.

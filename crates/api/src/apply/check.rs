@@ -56,7 +56,7 @@ impl<'s> Checker<'s> {
             (_, Value::Null) | (Shape::Any, _) => {}
             (Shape::Object(id), Value::Object(map)) => {
                 let t = self.schema.get(*id);
-                if !t.fields.is_empty() {
+                if !t.fields.is_empty() || t.additional.is_some() {
                     self.fields(Parts::Fields(t), map);
                 }
             }
@@ -75,7 +75,7 @@ impl<'s> Checker<'s> {
     fn fields(&mut self, parts: Parts<'s>, map: &Map<String, Value>) {
         for (name, value) in map {
             let child = parts.child(name);
-            let declared = child.field.is_some();
+            let declared = child.field.is_some() || matches!(parts, Parts::Fields(of) if of.additional.is_some());
             self.within(PathElement::Field(name.clone()), |this| {
                 if declared {
                     this.check(child.spec, value);

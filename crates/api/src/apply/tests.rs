@@ -70,9 +70,10 @@ impl Kind {
         ];
         let items = Shape::List(Shape::Object(TypeId(1)).into());
         let items = Field { list_type: ListType::Map(vec!["id".into()]), ..Field::new("items", items) };
-        let item = Type { name: "io.ex.v1.Item".into(), fields: [field("id", Shape::String)].into(), atomic: false };
+        let item =
+            Type { name: "io.ex.v1.Item".into(), fields: [field("id", Shape::String)].into(), ..Type::default() };
         let fields = fields.into_iter().chain([("items".to_owned(), items)]);
-        let foo = Type { name: "io.ex.v1.Foo".into(), fields: fields.collect(), atomic: false };
+        let foo = Type { name: "io.ex.v1.Foo".into(), fields: fields.collect(), ..Type::default() };
         let schema = std::sync::Arc::new(Schema::new(vec![foo, item]));
         Self { schema, type_id: TypeId(0), api_version: "ex.io/v1", name: "Foo" }
     }

@@ -58,7 +58,7 @@ impl<'s> Spec<'s> {
             _ if self.atomic => Parts::Leaf,
             Shape::Object(id) => match schema.get(*id) {
                 t if t.atomic && !self.granular => Parts::Leaf,
-                t if t.fields.is_empty() => Parts::Entries(ANY),
+                t if t.fields.is_empty() && t.additional.is_none() => Parts::Entries(ANY),
                 t => Parts::Fields(t),
             },
             Shape::Map(values) => Parts::Entries(Self::plain(values)),
@@ -79,7 +79,10 @@ impl<'s> Parts<'s> {
         match self {
             Parts::Fields(t) => match t.fields.get(name) {
                 Some(field) => Child { spec: Spec::of_field(field), field: Some(field) },
-                None => Child { spec: Spec::plain(&Shape::Any), field: None },
+                None => Child {
+                    spec: t.additional.as_deref().map_or(Spec::plain(&Shape::Any), Spec::of_field),
+                    field: None,
+                },
             },
             Parts::Entries(values) => Child { spec: values, field: None },
             Parts::Leaf | Parts::Members | Parts::Items(..) => Child { spec: Spec::plain(&Shape::Any), field: None },

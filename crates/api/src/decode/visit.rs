@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
+use super::prune::Pruned;
 use super::{DecodeError, Decoded, Strictness, scalar};
 use crate::schema::{Field, Schema, Shape, TypeId};
 
@@ -16,10 +17,10 @@ const PROBLEMS_MAX: usize = 100;
 
 /// What is known while a body is read.
 pub(super) struct Context<'s> {
-    schema: &'s Schema,
+    pub(super) schema: &'s Schema,
     reports: bool,
     /// Where the value stands, as in `.spec.containers[0]`; kept only where it is reported.
-    path: String,
+    pub(super) path: String,
     /// The names of the fields on the way, without indexes and map keys, as Go's errors have them.
     fields: Vec<&'s str>,
     /// The struct that the last of `fields` belongs to.
@@ -57,7 +58,7 @@ impl<'s> Context<'s> {
         }
     }
 
-    fn report(&mut self, what: &str, name: &str) {
+    pub(super) fn report(&mut self, what: &str, name: &str) {
         if !self.reports || self.problems.len() >= PROBLEMS_MAX {
             return;
         }
@@ -68,14 +69,14 @@ impl<'s> Context<'s> {
         }
     }
 
-    fn enter(&mut self, name: &str) {
+    pub(super) fn enter(&mut self, name: &str) {
         if self.reports {
             self.path.push('.');
             self.path.push_str(name);
         }
     }
 
-    fn enter_item(&mut self, index: usize) {
+    pub(super) fn enter_item(&mut self, index: usize) {
         if self.reports {
             self.path.push('[');
             self.path.push_str(&index.to_string());
@@ -98,7 +99,7 @@ impl<'s> Context<'s> {
     fn expected(&self, shape: &Shape) -> String {
         let own = self.parent.zip(self.fields.last()).and_then(|(parent, field)| {
             let name = &self.schema.get(parent).name;
-            let short = name.strip_prefix("io.k8s.api.").or_else(|| name.strip_prefix("io.k8s.apimachinery.pkg.apis."));
+            let short = name.strip_prefix("io.k8s.api.").or_else(|| Some(name.split_once(".pkg.apis.")?.1));
             OWN_TYPES.get(format!("{}.{field}", short?).as_str())
         });
         match (own, shape) {
@@ -119,7 +120,7 @@ impl<'s> Context<'s> {
             Shape::Number => "float64".into(),
             Shape::Boolean => "bool".into(),
             Shape::Quantity => "resource.Quantity".into(),
-            Shape::Object(id) => {
+            Shape::Object(id) | Shape::ObjectOr(id) => {
                 let name = &self.schema.get(*id).name;
                 let from = name.rmatch_indices('.').nth(1).map_or(0, |(at, _)| at + 1);
                 name[from..].to_owned()
@@ -209,6 +210,7 @@ impl<'c, 's, 'p> Seed<'c, 's, 'p> {
     fn number<E: serde::de::Error>(self, number: Number) -> Result<Value, E> {
         let whole = number.as_i64();
         match self.shape {
+            Shape::Number if whole.is_none() => Ok(number.as_f64().map_or(Value::Null, scalar::float)),
             Shape::Any | Shape::Number => Ok(Value::Number(number)),
             Shape::Quantity => self.checked(scalar::quantity(&number.to_string())),
             Shape::Integer { bits: 64 } if whole.is_some() => Ok(Value::Number(number)),
@@ -227,6 +229,9 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_, '_> {
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         match self.shape {
             Shape::Any => Value::deserialize(deserializer),
+            Shape::Object(id) if id.is_custom() => {
+                Pruned { context: self.context, shape: self.shape }.deserialize(deserializer)
+            }
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -245,7 +250,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
 
     fn visit_bool<E: serde::de::Error>(self, value: bool) -> Result<Value, E> {
         match self.shape {
-            Shape::Boolean => Ok(Value::Bool(value)),
+            Shape::Boolean | Shape::ObjectOr(_) => Ok(Value::Bool(value)),
             _ => self.mismatch("bool"),
         }
     }
@@ -277,7 +282,11 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
-        let Shape::List(item) = self.shape else { return self.mismatch("array") };
+        let item = match self.shape {
+            Shape::List(item) => item,
+            Shape::ObjectOr(_) => &Shape::Any,
+            _ => return self.mismatch("array"),
+        };
         let context = self.context;
         let length = context.path.len();
         let mut items = Vec::new();
@@ -296,6 +305,13 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Value, A::Error> {
         match self.shape {
             Shape::Object(id) => read_object(self.context, *id, map),
+            Shape::ObjectOr(id) => {
+                // Kubernetes reads these with a decoder that is not strict, and published definitions rely on that.
+                let reports = std::mem::replace(&mut self.context.reports, false);
+                let object = read_object(self.context, *id, map);
+                self.context.reports = reports;
+                object
+            }
             Shape::Map(item) => read_map(self.context, item, map),
             _ => self.mismatch("object"),
         }
@@ -390,7 +406,9 @@ fn zero(schema: &Schema, shape: &Shape) -> Value {
         Shape::Boolean => Value::Bool(false),
         Shape::Quantity => Value::from("0"),
         Shape::Duration => Value::from("0s"),
-        Shape::Time | Shape::MicroTime | Shape::List(_) | Shape::Map(_) | Shape::Any => Value::Null,
+        Shape::Time | Shape::MicroTime | Shape::List(_) | Shape::Map(_) | Shape::Any | Shape::ObjectOr(_) => {
+            Value::Null
+        }
         Shape::Object(id) => {
             let mut object = Map::new();
             fill(schema, *id, &mut object);

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Kinds, group_version_kind, reference, schemas};
+use super::{Kinds, custom, group_version_kind, reference, schemas};
 use crate::schema::TypeId;
 use crate::{GroupVersion, Gvk, Registry, Resource, Subresource};
 
@@ -26,6 +26,7 @@ struct Bodies<'a> {
 
 /// What the operations of a path share.
 struct Target<'a> {
+    resource: &'a Resource,
     gvk: &'a Gvk,
     /// What the ids of its operations end with: `AppsV1NamespacedDeploymentScale`.
     id: String,
@@ -34,27 +35,21 @@ struct Target<'a> {
 /// Adds the paths of a resource, and the types that they name.
 pub(super) fn add(registry: &Registry, resource: &Resource, paths: &mut Map<String, Value>, kinds: &mut Kinds) {
     let schema = registry.schema();
-    let type_name = schema.get(resource.type_id).name.as_str();
-    let list_name = format!("{type_name}List");
-    kinds.add(resource.type_id, Some(key(&resource.gvk)));
+    let (type_name, list) = types_of(registry, resource, kinds);
+    let (type_name, list) = (type_name.as_str(), list.as_deref());
     for name in [DELETE_OPTIONS, STATUS] {
         if let Some(id) = schema.find(name) {
             kinds.add(id, Some([String::new(), "v1".into(), short(name).into()]));
         }
     }
-    let list_type = schema.find(&list_name);
-    if let Some(id) = list_type {
-        let [group, version, kind] = key(&resource.gvk);
-        kinds.add(id, Some([group, version, format!("{kind}List")]));
-    }
-    let list = list_type.map(|_| list_name.as_str());
-    let target = Target { gvk: &resource.gvk, id: operation_id(resource, resource.namespaced) };
+    let target = Target { resource, gvk: &resource.gvk, id: operation_id(resource, resource.namespaced) };
     let collection = collection_path(resource, resource.namespaced);
     let parameters = path_parameters(&collection);
     paths.insert(collection.clone(), item(collection_operations(resource, &target, type_name, list), parameters));
     if resource.namespaced && resource.has_verb("list") {
         let everywhere = collection_path(resource, false);
-        let target = Target { gvk: &resource.gvk, id: format!("{}ForAllNamespaces", operation_id(resource, false)) };
+        let target =
+            Target { resource, gvk: &resource.gvk, id: format!("{}ForAllNamespaces", operation_id(resource, false)) };
         let get = operation(&target, "list", "list", Bodies { request: None, response: list });
         paths.insert(everywhere, item([("get".to_owned(), get)].into_iter().collect(), Vec::new()));
     }
@@ -69,6 +64,24 @@ pub(super) fn add(registry: &Registry, resource: &Resource, paths: &mut Map<Stri
     }
 }
 
+/// The names of the types of a resource and of its list.
+fn types_of(registry: &Registry, resource: &Resource, kinds: &mut Kinds) -> (String, Option<String>) {
+    let schema = registry.schema();
+    if let Some(definition) = registry.definition(&resource.group_resource) {
+        kinds.named.extend([custom::OBJECT_META, custom::LIST_META].into_iter().filter_map(|name| schema.find(name)));
+        let name = |field| custom::type_name(&resource.gvk.group_version, definition.accepted_name(field));
+        return (name("kind"), Some(name("listKind")));
+    }
+    let name = &schema.get(resource.type_id).name;
+    kinds.add(resource.type_id, Some(key(&resource.gvk)));
+    let list = schema.find(&format!("{name}List")).map(|id| {
+        let [group, version, kind] = key(&resource.gvk);
+        kinds.add(id, Some([group, version, format!("{kind}List")]));
+        schema.get(id).name.clone()
+    });
+    (name.clone(), list)
+}
+
 fn add_subresource(
     registry: &Registry,
     resource: &Resource,
@@ -77,15 +90,20 @@ fn add_subresource(
     paths: &mut Map<String, Value>,
     kinds: &mut Kinds,
 ) {
-    let id = subresource_type(registry, subresource);
+    let is_own = resource.type_id.is_custom() && subresource.gvk == resource.gvk;
+    let own = is_own.then(|| custom::type_name(&resource.gvk.group_version, &resource.gvk.kind));
+    let id = subresource_type(registry, subresource).filter(|_| !is_own);
     if let Some(id) = id {
         kinds.add(id, Some(key(&subresource.gvk)));
     }
-    let type_name = id.map(|id| registry.schema().get(id).name.as_str());
+    let type_name = id.map(|id| registry.schema().get(id).name.as_str()).or(own.as_deref());
     let path = format!("{parent}/{}", subresource.name);
     let suffix = capitalised(&subresource.name);
-    let target =
-        Target { gvk: &subresource.gvk, id: format!("{}{suffix}", operation_id(resource, resource.namespaced)) };
+    let target = Target {
+        resource,
+        gvk: &subresource.gvk,
+        id: format!("{}{suffix}", operation_id(resource, resource.namespaced)),
+    };
     let mut operations = object_operations(&subresource.verbs, &target, type_name);
     if subresource.verbs.iter().any(|verb| verb == "create") {
         let bodies = Bodies { request: type_name, response: type_name };
@@ -170,7 +188,12 @@ fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) 
         operation["parameters"] = parameters.into();
     }
     if let Some(body) = bodies.request {
-        let types: &[&str] = if verb == "patch" { &PATCHES } else { &["*/*"] };
+        let types: &[&str] = match verb {
+            // A custom resource has no strategic merge patch.
+            "patch" if target.resource.type_id.is_custom() => &PATCHES[..3],
+            "patch" => &PATCHES,
+            _ => &["*/*"],
+        };
         let content: Map<String, Value> =
             types.iter().map(|of| ((*of).to_owned(), json!({"schema": reference(body)}))).collect();
         let is_optional = body == DELETE_OPTIONS;
@@ -236,9 +259,13 @@ fn operation_word(verb: &str) -> &str {
 /// `AppsV1NamespacedDeployment`.
 fn operation_id(resource: &Resource, in_namespace: bool) -> String {
     let GroupVersion { group, version } = &resource.gvk.group_version;
-    let group = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
+    let group: String = match group.split('.').next() {
+        _ if resource.type_id.is_custom() => group.split(['.', '-']).map(capitalised).collect(),
+        None | Some("") => "Core".to_owned(),
+        Some(first) => capitalised(first),
+    };
     let namespaced = if in_namespace { "Namespaced" } else { "" };
-    format!("{}{}{namespaced}{}", capitalised(group), capitalised(version), resource.gvk.kind)
+    format!("{group}{}{namespaced}{}", capitalised(version), resource.gvk.kind)
 }
 
 fn capitalised(word: &str) -> String {
@@ -246,7 +273,7 @@ fn capitalised(word: &str) -> String {
     chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
 }
 
-fn key(gvk: &Gvk) -> [String; 3] {
+pub(super) fn key(gvk: &Gvk) -> [String; 3] {
     let GroupVersion { group, version } = &gvk.group_version;
     [group.to_string(), version.to_string(), gvk.kind.to_string()]
 }

@@ -92,7 +92,12 @@ fn describe(property: &mut Value, text: Option<String>) {
 }
 
 fn of_field(schema: &Schema, field: &Field) -> Value {
-    let mut property = of_shape(schema, &field.shape);
+    let mut property = match (field.name.as_str(), &field.shape) {
+        // Unlike a RawExtension, these fields of a JSON schema also take scalars.
+        ("default" | "example", Shape::Any) => json!({}),
+        ("enum", Shape::List(_)) => json!({"type": "array", "items": {}}),
+        (_, shape) => of_shape(schema, shape),
+    };
     if let Some(default) = &field.default {
         property["default"] = default.clone();
     } else if matches!(field.shape, Shape::Object(_)) && !field.pointer {
@@ -141,6 +146,7 @@ fn of_shape(schema: &Schema, shape: &Shape) -> Value {
         Shape::Object(id) => all_of(&schema.get(*id).name),
         Shape::List(item) => json!({"type": "array", "items": of_shape(schema, item)}),
         Shape::Map(item) => json!({"type": "object", "additionalProperties": of_shape(schema, item)}),
+        Shape::ObjectOr(_) => json!({}),
         Shape::Any => json!({"type": "object"}),
     }
 }

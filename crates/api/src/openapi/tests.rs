@@ -37,7 +37,7 @@ fn kubectl_finds_the_patch_operation_of_a_kind() {
 #[test]
 fn every_persisted_kind_of_every_document_can_be_validated_by_the_server() {
     let registry = Registry::builtin();
-    for resource in registry.resources().iter().filter(|resource| resource.has_verb("patch")) {
+    for resource in registry.resources().filter(|resource| resource.has_verb("patch")) {
         let group = resource.gvk.group_version.group.to_string();
         let document = of(group.leak());
         let wanted = group_version_kind(&[

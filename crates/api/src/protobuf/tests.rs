@@ -286,6 +286,7 @@ fn nesting_is_bounded() {
         })]
         .into(),
         atomic: false,
+        additional: None,
     }]);
     let mut raw = Vec::new();
     for _ in 0..=DEPTH_MAX {

@@ -6,7 +6,7 @@
 //! 1. the JSON name, or `+` for a message that protobuf nests and JSON does not (then: its number, and `number=name,...`),
 //!    or `=` for such a message that nests another (then: its number, and its type)
 //! 2. the shape: `string`, `bytes`, `int32`, `int64`, `number`, `boolean`, `quantity`, `int-or-string`, `time`, `micro-time`,
-//!    `any`, the name of a type, `[shape]` a list, `{shape}` a map
+//!    `any`, `schema-or` (a JSON schema, a boolean or a list), the name of a type, `[shape]` a list, `{shape}` a map
 //! 3. letters: `r` required, `p` a pointer in Go, `o` omitempty, `z` omitzero, `a` one value under apply, `g` not so
 //!    here, whatever the type says, `x` of a feature that is off
 //! 4. the protobuf number
@@ -30,7 +30,7 @@ pub(super) fn parse(text: &str) -> Schema {
         let Some(row) = line.strip_prefix('\t') else {
             finish(&mut types, &mut fields);
             let (name, flag) = line.split_once('\t').unwrap_or((line, ""));
-            types.push(Type { name: full_name(name), fields: BTreeMap::new(), atomic: flag == "a" });
+            types.push(Type { name: full_name(name), atomic: flag == "a", ..Type::default() });
             continue;
         };
         let mut cells = row.split('\t');
@@ -132,6 +132,7 @@ fn shape(text: &str, ids: &BTreeMap<&str, TypeId>) -> Shape {
         "time" => Shape::Time,
         "micro-time" => Shape::MicroTime,
         "any" => Shape::Any,
+        "schema-or" => Shape::ObjectOr(ids["apiextensions.v1.JSONSchemaProps"]),
         name => Shape::Object(*ids.get(name).unwrap_or_else(|| panic!("no type {name:?} in the table"))),
     }
 }

@@ -8,6 +8,7 @@ use coracle_api::{Gvk, Resource, Status};
 use serde_json::{Value, json};
 
 use crate::context::Context;
+use crate::custom::Custom;
 use crate::decode;
 use crate::request::options::DeleteOptions;
 use crate::review::user_info;
@@ -179,7 +180,7 @@ impl Attributes {
         let mut object = mutated.clone();
         if self.operation != Operation::Connect {
             let type_id = self.type_id(context, matched)?;
-            let decoded = decode_value(context.registry.schema(), type_id, mutated, Strictness::Ignore);
+            let decoded = decode_value(&context.schema_of(matched), type_id, mutated, Strictness::Ignore);
             object = decoded.map_err(Status::internal)?.value;
             decode::set_kind(kind, &mut object);
         }
@@ -206,6 +207,10 @@ impl Attributes {
             return Ok(value);
         }
         let mut value = value.into_owned();
+        if let Some(custom) = Custom::of(context.registry, to) {
+            custom.convert(context.calls, std::slice::from_mut(&mut value))?;
+            return Ok(Cow::Owned(value));
+        }
         from.to_stored(&mut value);
         to.from_stored(&mut value);
         let decoded = decode_value(context.registry.schema(), to.type_id, &value, Strictness::Ignore);

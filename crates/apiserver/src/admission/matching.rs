@@ -126,7 +126,7 @@ impl Matcher {
             other.group_resource == asked.group_resource
                 && (subresource.is_empty() || other.subresource(subresource).is_some())
         };
-        let equivalents = || context.registry.resources().iter().filter(is_equivalent);
+        let equivalents = || context.registry.equivalents(&context.resource.group_resource).filter(is_equivalent);
         covering().filter(|_| self.equivalent).find_map(|rule| equivalents().find(|other| rule.names_version(other)))
     }
 

@@ -66,8 +66,7 @@ pub(crate) fn entries(context: &Context<'_>) -> Vec<Arc<Object>> {
     // They are as old as the cluster.
     let Some(origin) = context.view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else { return Vec::new() };
     let created = origin.metadata().creation_timestamp.unwrap_or_default();
-    let versions: BTreeSet<_> =
-        context.registry.resources().iter().map(|resource| &resource.gvk.group_version).collect();
+    let versions: BTreeSet<_> = context.registry.resources().map(|resource| &resource.gvk.group_version).collect();
     let entry = |GroupVersion { group, version }: &GroupVersion| {
         let name = format!("{version}.{group}");
         let key = ObjectKey::new(API_SERVICES, "", &name);

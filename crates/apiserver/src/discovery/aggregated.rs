@@ -5,24 +5,17 @@ use serde_json::{Value, json};
 
 /// The core group alone, or all the others.
 pub(super) fn list(registry: &Registry, core: bool) -> Value {
-    let mut groups: Vec<&str> = Vec::new();
-    for group_version in registry.group_versions() {
-        let group = &*group_version.group;
-        if group.is_empty() == core && !groups.contains(&group) {
-            groups.push(group);
-        }
-    }
-    let items: Vec<Value> = groups.into_iter().map(|group| group_item(registry, group)).collect();
+    let groups = registry.groups().into_iter().filter(|group| group.is_empty() == core);
+    let items: Vec<Value> = groups.map(|group| group_item(registry, group)).collect();
     json!({ "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items })
 }
 
 fn group_item(registry: &Registry, group: &str) -> Value {
     let versions: Vec<Value> = registry
-        .group_versions()
+        .versions_of(group)
         .into_iter()
-        .filter(|group_version| group_version.group == group)
         .map(|group_version| {
-            let of_version = registry.resources().iter().filter(|r| r.gvk.group_version == *group_version);
+            let of_version = registry.resources_of(group).filter(|r| r.gvk.group_version == *group_version);
             let resources: Vec<Value> = of_version.map(resource_item).collect();
             json!({ "version": group_version.version, "resources": resources, "freshness": "Current" })
         })

@@ -16,19 +16,14 @@ pub(super) fn versions(options: &ServerOptions) -> Value {
 
 /// `/apis`.
 pub(super) fn groups(registry: &Registry) -> Value {
-    let mut names: Vec<&str> = Vec::new();
-    for group_version in registry.group_versions() {
-        if !group_version.group.is_empty() && !names.contains(&&*group_version.group) {
-            names.push(&group_version.group);
-        }
-    }
-    let groups: Vec<Value> = names.into_iter().map(|name| group_of(registry, name)).collect();
+    let names = registry.groups().into_iter().filter(|name| !name.is_empty());
+    let groups: Vec<Value> = names.map(|name| group_of(registry, name)).collect();
     json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups })
 }
 
 /// `/apis/<group>`.
 pub(super) fn group(registry: &Registry, name: &str) -> Option<Value> {
-    if name.is_empty() || !registry.group_versions().iter().any(|gv| gv.group == name) {
+    if name.is_empty() || registry.versions_of(name).is_empty() {
         return None;
     }
     let mut value = group_of(registry, name);
@@ -39,9 +34,8 @@ pub(super) fn group(registry: &Registry, name: &str) -> Option<Value> {
 
 fn group_of(registry: &Registry, name: &str) -> Value {
     let versions: Vec<Value> = registry
-        .group_versions()
+        .versions_of(name)
         .into_iter()
-        .filter(|group_version| group_version.group == name)
         .map(|gv| json!({ "groupVersion": gv.to_string(), "version": gv.version }))
         .collect();
     json!({ "name": name, "preferredVersion": versions[0], "versions": versions })
@@ -49,12 +43,10 @@ fn group_of(registry: &Registry, name: &str) -> Value {
 
 /// `/api/v1` and `/apis/<group>/<version>`.
 pub(super) fn resources(registry: &Registry, group: &str, version: &str) -> Option<Value> {
-    let group_version =
-        registry.group_versions().into_iter().find(|gv| gv.group == group && gv.version == version)?.to_string();
+    let group_version = registry.versions_of(group).into_iter().find(|gv| gv.version == version)?.to_string();
     let mut list: Vec<Value> = Vec::new();
-    for resource in registry.resources() {
-        let gv = &resource.gvk.group_version;
-        if gv.group == group && gv.version == version {
+    for resource in registry.resources_of(group) {
+        if resource.gvk.group_version.version == version {
             list.push(entry(resource));
             list.extend(resource.subresources.iter().map(|subresource| subentry(resource, subresource)));
         }

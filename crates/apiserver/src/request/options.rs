@@ -71,7 +71,7 @@ impl ListOptions {
                 // The old name that the field of pods had.
                 requirement.field = "spec.nodeName".into();
             }
-            check_field(&requirement.field, strategy)?;
+            check_field(&requirement.field, resource, strategy)?;
         }
         Ok(Self {
             labels,
@@ -172,11 +172,11 @@ fn stored_field(field: &str) -> String {
     }
 }
 
-fn check_field(field: &str, strategy: &Rules) -> Result<(), Status> {
+fn check_field(field: &str, resource: &Resource, strategy: &Rules) -> Result<(), Status> {
     if matches!(field, "metadata.name" | "metadata.namespace") || strategy.is_selectable(field) {
         return Ok(());
     }
-    Err(Status::bad_request(if strategy.selectable.is_empty() {
+    Err(Status::bad_request(if strategy.selectable.is_empty() && !resource.type_id.is_custom() {
         format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
     } else {
         strategy.not_selectable.replace("{}", field)

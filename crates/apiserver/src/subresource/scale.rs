@@ -6,15 +6,26 @@ use coracle_api::{Cause, Gvk, LabelSelector, Object, Status};
 use serde_json::{Value, json};
 
 use crate::context::{Context, Shape, Step};
+use crate::custom::{Custom, ScalePaths};
 use crate::error::{field_cause, required_cause};
 use crate::request::options::WriteOptions;
 use crate::verb::create::{metadata_of, value_of};
-use crate::verb::get::existing;
+use crate::verb::get::current;
 use crate::verb::{patch, update as whole};
 use crate::{admission, decode, managed_fields};
 
+fn paths_of(custom: Option<&Custom>) -> Option<&ScalePaths> {
+    custom?.version().scale.as_ref()
+}
+
 /// The Scale of an object.
-pub(crate) fn scale_of(object: &Value) -> Value {
+pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
+    let (desired, observed, selector) = if let Some(paths) = paths_of(custom) {
+        paths.read(object)
+    } else {
+        let selector = LabelSelector::from_value(&object["spec"]["selector"]).unwrap_or_default();
+        (&object["spec"]["replicas"], &object["status"]["replicas"], selector.to_string())
+    };
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         if let Some(value) = object["metadata"].get(field) {
@@ -27,13 +38,12 @@ pub(crate) fn scale_of(object: &Value) -> Value {
         "apiVersion": "autoscaling/v1",
         "metadata": metadata,
         "spec": {},
-        "status": { "replicas": replicas(&object["status"]["replicas"]) },
+        "status": { "replicas": replicas(observed) },
     });
     // Go leaves a zero out of the spec but not out of the status.
-    if replicas(&object["spec"]["replicas"]) != 0 {
-        scale["spec"]["replicas"] = replicas(&object["spec"]["replicas"]).into();
+    if replicas(desired) != 0 {
+        scale["spec"]["replicas"] = replicas(desired).into();
     }
-    let selector = LabelSelector::from_value(&object["spec"]["selector"]).unwrap_or_default().to_string();
     if !selector.is_empty() {
         scale["status"]["selector"] = selector.into();
     }
@@ -42,14 +52,17 @@ pub(crate) fn scale_of(object: &Value) -> Value {
 
 /// GET.
 pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
-    let value = value_of(context, existing(context)?);
-    Ok(Step::Respond(context.presenter().value(200, &scale_of(&value))))
+    let value = current(context)?.value(None);
+    if let Some(paths) = paths_of(context.custom) {
+        paths.require_replicas(&value)?;
+    }
+    Ok(Step::Respond(context.presenter().value(200, &scale_of(&value, context.custom))))
 }
 
 /// PUT.
 pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "UpdateOptions", false)?;
-    let old = existing(context)?;
+    let old = &current(context)?;
     let scale = decode::of_kind(context, "autoscaling", "v1", "Scale", options.validation)?;
     store(context, old, scale, &options)
 }
@@ -58,8 +71,8 @@ pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
 pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let kind = patch::kind_of(context.request)?;
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == patch::Kind::Apply)?;
-    let old = existing(context)?;
-    let before = scale_of(&value_of(context, old));
+    let old = &current(context)?;
+    let before = scale_of(&value_of(context, old), context.custom);
     let scale_type = decode::type_of(context.registry, &Gvk::builtin("autoscaling", "v1", "Scale"))?;
     let patched = patch::patched(context, kind, &before, scale_type)?;
     let scale = patch::decoded(context, kind, &patched, scale_type, options.validation)?;
@@ -74,16 +87,20 @@ fn store(
 ) -> Result<Step, Status> {
     let name = context.path.name.clone();
     let mut value = value_of(context, old);
-    let before = scale_of(&value);
     // A patched Scale comes with the kind of its resource.
     decode::set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
+    let before = scale_of(&value, context.custom);
     admission::mutate(context, &mut scale, Some(&before))?;
     let causes = wrong(&scale, &name);
     if !causes.is_empty() {
         return Err(Status::invalid("autoscaling", "Scale", &name, causes));
     }
     admission::validate(context, &scale, Some(&before))?;
-    value["spec"]["replicas"] = scale["spec"]["replicas"].as_i64().unwrap_or(0).into();
+    let replicas = scale["spec"]["replicas"].as_i64().unwrap_or(0);
+    match paths_of(context.custom) {
+        Some(paths) => paths.write(&mut value, replicas)?,
+        None => value["spec"]["replicas"] = replicas.into(),
+    }
     let metadata = metadata_of(&mut value);
     for field in ["resourceVersion", "uid"] {
         if let Some(stated) = scale["metadata"].get(field).filter(|stated| stated.as_str() != Some("")) {

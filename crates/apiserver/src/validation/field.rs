@@ -178,6 +178,11 @@ impl Causes {
         }
     }
 
+    /// Adds a cause that is worded already.
+    pub fn add(&mut self, cause: Cause) {
+        self.0.push(cause);
+    }
+
     /// Adds what another check found.
     pub fn extend(&mut self, other: Self) {
         self.0.extend(other.0);

@@ -17,7 +17,8 @@ use crate::verb::update;
 /// Applies the body to the object that the path names, or creates it.
 pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result<Step, Status> {
     let config = body(context.request)?;
-    let old = context.view.object(&context.key());
+    let old = context.object(&context.key())?;
+    let old = old.as_ref();
     let before = old.map(|old| {
         let mut value = value_of(context, old);
         context.resource.from_stored(&mut value);
@@ -67,9 +68,15 @@ fn create(context: &mut Context<'_>, mut value: Value, options: &WriteOptions) -
 fn body(request: &Request) -> Result<Value, Status> {
     match &request.body {
         Body::Value(value) => Ok(value.clone()),
-        Body::Bytes(bytes) => {
-            yaml::parse(bytes).map_err(|error| Status::bad_request(format!("error decoding YAML: {error}")))
-        }
+        Body::Bytes(bytes) => yaml::parse(bytes).map_err(|error| {
+            Status::bad_request(match error.message.strip_prefix("duplicate mapping key: ") {
+                Some(key) => format!(
+                    "error strict decoding YAML: yaml: unmarshal errors:\n  line {}: key {key:?} already set in map",
+                    error.line
+                ),
+                None => format!("error decoding YAML: {error}"),
+            })
+        }),
         Body::Empty => Err(Status::bad_request("error decoding YAML: the body is empty")),
     }
 }

@@ -85,6 +85,7 @@ pub(crate) fn propose(
         return Err(Status::already_exists(&context.resource.published(), &name));
     }
     let mut settlements: Vec<Settlement> = namespace_key.map(Settlement::NotTerminating).into_iter().collect();
+    settlements.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
     settlements.extend(strategy.settlements(&mut context.for_strategy(), &value, None, 0));
     let preconditions = vec![Precondition::Absent(key.clone())];
     let transaction = Transaction { preconditions, settlements, ..put(strategy, &key, value)? };

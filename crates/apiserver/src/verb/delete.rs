@@ -7,6 +7,7 @@ mod grace;
 
 use std::sync::Arc;
 
+use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::{GroupResource, Object, ObjectKey, Response, Status, StatusDetails};
 use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
@@ -15,7 +16,7 @@ use self::grace::Grace;
 use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::DeleteOptions;
 use crate::verb::create::{metadata_of, put, value_of};
-use crate::verb::get::existing;
+use crate::verb::get::current;
 use crate::{admission, decode};
 
 /// Deletes the object that the path names.
@@ -27,7 +28,7 @@ pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
                        or set propagationPolicy=Orphan to suppress this warning";
         context.warnings.push(warning.to_owned());
     }
-    let object = existing(context)?;
+    let object = &current(context)?;
     match plan(context, object, &options)? {
         Plan::Write(proposal) => Ok(Step::Propose(proposal)),
         Plan::Answer(response) => Ok(Step::Respond(response)),
@@ -56,6 +57,9 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     let mut value = before.clone();
     let grace = if context.is_core("namespaces") {
         grace::of_namespace(context.now, &mut value)
+    } else if object.key().resource == CUSTOM_RESOURCE_DEFINITIONS && object.metadata().deletion_timestamp.is_none() {
+        crate::kinds::custom_resource_definition::begin_deletion(&mut value, context.now);
+        Grace::Running
     } else {
         grace::begin(context.now, &mut value, options, context.is_core("pods"))
     };

@@ -30,7 +30,7 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
 pub(crate) fn delete_one(context: &mut Context<'_>, key: &ObjectKey) -> Result<Option<Step>, Status> {
     let body = decode::delete_options(context)?;
     let options = DeleteOptions::parse(context.request, body.as_ref())?;
-    let Some(object) = context.view.object(key) else { return Ok(None) };
+    let Some(object) = &context.object(key)? else { return Ok(None) };
     match delete::plan(context, object, &options)? {
         Plan::Write(proposal) => Ok(Some(Step::Propose(proposal))),
         Plan::Answer(_) => Ok(None),

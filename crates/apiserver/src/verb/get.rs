@@ -17,14 +17,18 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
     }
     let made_up = context.heartbeats.lease(context.view, &context.key());
     let made_up = made_up.or_else(|| local::entries(context).into_iter().find(|entry| *entry.key() == context.key()));
-    let object = match (existing(context), &made_up) {
-        (Err(_), Some(made_up)) => made_up,
-        (object, _) => object?,
-    };
-    Ok(Step::Respond(context.presenter().object(200, object)))
+    let object = current(context).or_else(|status| made_up.ok_or(status))?;
+    Ok(Step::Respond(context.presenter().object(200, &object)))
 }
 
-/// The object that the path names, or 404.
+/// The object that the path names, in the version of the request, or 404.
+pub(crate) fn current(context: &mut Context<'_>) -> Result<Arc<Object>, Status> {
+    let mut object = Arc::clone(existing(context)?);
+    context.present(std::slice::from_mut(&mut object))?;
+    Ok(object)
+}
+
+/// The object that the path names, as it is stored, or 404.
 pub(crate) fn existing<'a>(context: &Context<'a>) -> Result<&'a Arc<Object>, Status> {
     let key = context.key();
     context.view.object(&key).ok_or_else(|| Status::not_found(&context.resource.published(), &key.name))

@@ -49,7 +49,7 @@ pub(crate) enum Unread {
 }
 
 /// Reads a page.
-pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page, Unread> {
+pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<Page, Unread> {
     let namespace = Some(context.path.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let token = Token::decode(&options.continue_token, namespace).map_err(Unread::Refused)?;
     let earlier = view_of(context, options, token.as_ref())?;
@@ -60,7 +60,14 @@ pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page,
     let mut more = false;
     let mut made_up = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
     made_up.extend(crate::aggregator::local::entries(context));
+    let mut presented: Vec<Arc<Object>>;
     let mut found = candidates(context, options, view, namespace, after);
+    // A field selector sees a custom object as the client does: converted, and with the current defaults.
+    if context.custom.is_some() && options.fields.requirements.iter().any(|one| !one.field.starts_with("metadata.")) {
+        presented = found.filter(|object| options.labels.matches(&object.metadata().labels)).cloned().collect();
+        context.present(&mut presented).map_err(Unread::Refused)?;
+        found = Box::new(presented.iter());
+    }
     if !made_up.is_empty() {
         let behind = |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
         let mut all: Vec<_> = found.chain(made_up.iter().filter(|object| behind(object.key()))).collect();
@@ -77,6 +84,7 @@ pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page,
         }
         objects.push(object.clone());
     }
+    context.present(&mut objects).map_err(Unread::Refused)?;
     let mut meta = ListMeta { revision: view.revision(), ..ListMeta::default() };
     if more && let Some(last) = objects.last() {
         let (last_namespace, last_name) = (&*last.key().namespace, &*last.key().name);

@@ -11,7 +11,7 @@ use crate::error::field_cause;
 use crate::request::negotiate::media_type;
 use crate::request::options::{FieldValidation, WriteOptions};
 use crate::verb::create::{check_name, value_of};
-use crate::verb::get::existing;
+use crate::verb::get::current;
 use crate::verb::update;
 use crate::{decode, managed_fields};
 
@@ -45,12 +45,18 @@ pub(crate) fn kind_of(request: &Request) -> Result<Kind, Status> {
 
 /// Changes the object that the path names, or its status.
 pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
-    let kind = kind_of(context.request)?;
+    let kind = match kind_of(context.request) {
+        Ok(Kind::Strategic) | Err(_) if context.custom.is_some() => {
+            let accepted = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
+            return Err(decode::unknown_format(accepted));
+        }
+        kind => kind?,
+    };
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == Kind::Apply)?;
     if kind == Kind::Apply {
         return super::apply::apply(context, &options);
     }
-    let old = existing(context)?;
+    let old = &current(context)?;
     let mut before = value_of(context, old);
     context.resource.from_stored(&mut before);
     let type_id = context.resource.type_id;
@@ -104,6 +110,9 @@ pub(crate) fn decoded(
     match decode_value(context.registry.schema(), type_id, patched, validation.into()) {
         Ok(decoded) => {
             context.warnings.extend(decoded.warnings);
+            if type_id.is_custom() {
+                crate::custom::check_kind(&decode::meta_of(&decoded.value), &context.resource.gvk, &context.path.name)?;
+            }
             Ok(decode::with_kind(context.resource, decoded.value))
         }
         Err(error) => refuse(&error),

@@ -7,6 +7,7 @@ use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 
 use crate::context::{Context, Finish, Proposal, Shape, Step};
+use crate::custom::Custom;
 use crate::error::{self, invalid_cause};
 use crate::request::options::WriteOptions;
 use crate::validation::meta;
@@ -23,7 +24,7 @@ pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     check_namespace(context, &value)?;
     check_name(context, &value)?;
     let key = context.key();
-    let Some(old) = context.view.object(&key) else {
+    let Some(old) = &context.object(&key)? else {
         if context.resource.create_on_update && context.path.subresource.is_empty() {
             return create_instead(context, value, &options);
         }
@@ -83,8 +84,8 @@ pub(crate) fn propose_from(
     let mut causes = meta::check_update(&value, &before, strategy.finalizers);
     let subresource = &context.path.subresource;
     causes.extend(strategy.validate(&value, Some(&before), subresource));
-    if !causes.is_empty() {
-        // What was stored under other rules can still be changed, and deleted.
+    if !causes.is_empty() && context.custom.is_none() {
+        // What was stored under other rules can still be changed, and deleted. A custom resource ratchets by its schema.
         let stored = strategy.validate(&before, Some(&before), subresource);
         causes.retain(|cause| !stored.contains(cause));
     }
@@ -118,8 +119,13 @@ pub(crate) fn propose_from(
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
         return Ok(Step::Respond(shown(context, &value, shape)));
     }
-    if transaction.settlements.is_empty() && unchanged(&transaction, old) {
-        return Ok(Step::Respond(shown_object(context, old, shape)));
+    // An update without a change still migrates a custom object to the current storage version and schema.
+    let is_as_stored = || {
+        context.view.object(&key).is_some_and(|stored| Arc::ptr_eq(stored, old))
+            && context.custom.is_none_or(Custom::is_storage)
+    };
+    if transaction.settlements.is_empty() && unchanged(&transaction, old) && is_as_stored() {
+        return Ok(Step::Respond(context.presenter().shaped(200, old, shape)));
     }
     transaction.preconditions.push(Precondition::At(key.clone(), old.revision()));
     let finish = Finish::Written { code: 200, write: 0, shape };
@@ -173,7 +179,7 @@ fn removes(value: &Value) -> bool {
     metadata["deletionTimestamp"].is_string()
         && metadata["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) == 0
         && !held(&metadata["finalizers"])
-        && !(value["kind"] == "Namespace" && held(&value["spec"]["finalizers"]))
+        && !(value["kind"] == "Namespace" && value["apiVersion"] == "v1" && held(&value["spec"]["finalizers"]))
 }
 
 fn unchanged(transaction: &Transaction, old: &Arc<Object>) -> bool {
@@ -185,16 +191,9 @@ fn unchanged(transaction: &Transaction, old: &Arc<Object>) -> bool {
     }
 }
 
-fn shown_object(context: &Context<'_>, object: &Arc<Object>, shape: Shape) -> coracle_api::Response {
-    match shape {
-        Shape::Object => context.presenter().object(200, object),
-        Shape::Scale => shown(context, &value_of(context, object), shape),
-    }
-}
-
 fn shown(context: &Context<'_>, value: &Value, shape: Shape) -> coracle_api::Response {
     match shape {
         Shape::Object => context.presenter().unstored(200, value),
-        Shape::Scale => context.presenter().value(200, &crate::subresource::scale::scale_of(value)),
+        Shape::Scale => context.presenter().value(200, &crate::subresource::scale::scale_of(value, context.custom)),
     }
 }

@@ -217,7 +217,10 @@ impl Server {
         loop {
             let poll = watcher.poll(&self.store.view(), self.now);
             events.extend(poll.frames.iter().map(|frame| serde_json::from_slice::<Value>(frame).unwrap()));
-            if poll.closed || poll.wake_at != Some(self.now.mono) {
+            let calls = watcher.calls();
+            if !calls.is_empty() {
+                watcher.answered(calls.iter().map(|call| self.webhooks[&call.name].play(call).1).collect());
+            } else if poll.closed || poll.wake_at != Some(self.now.mono) {
                 return (events, poll.closed);
             }
         }

@@ -70,6 +70,9 @@ fn ask(server: &mut Server, kind: &Kind, case: &Case) -> Answer {
         request.body = bytes(&sent);
     }
     let response = server.response(request);
+    if kind.name == "CustomResourceDefinition" && case.name == "create-rich" {
+        server.establish(&response.value());
+    }
     let masks = Masks { sent: &sent, namespace: NAMESPACE, service: kind.name == "Service" };
     Answer::of(&response, case, &masks)
 }

@@ -4,6 +4,7 @@
 
 mod aggregator;
 mod behaviour;
+mod custom;
 mod external_ips;
 mod harness;
 mod hostile;

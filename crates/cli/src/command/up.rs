@@ -444,7 +444,7 @@ async fn import(connection: &Connection, manifests: &Manifests) -> Result<()> {
 /// Applies the objects in order, and says of each what became of it, as kubectl does.
 async fn apply(connection: &Connection, manifests: &Manifests) -> Result<()> {
     for object in &manifests.objects {
-        let path = coracle::object_path(object)?;
+        let path = manifest::path(connection, object).await?;
         let before = connection.get(&path).await.ok();
         let query = "fieldManager=coracle&force=true&fieldValidation=Strict";
         let content_type = "application/apply-patch+yaml";

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
 use axum::extract::ws::{Message, Utf8Bytes};
 use bytes::{Bytes, BytesMut};
-use coracle_api::{Reason, Status};
+use coracle_api::{Reason, Revision, Status};
 use coracle_apiserver::Watcher;
 use coracle_base::Instant;
 use coracle_store::View;
@@ -92,13 +92,20 @@ async fn next(state: &mut State) -> Option<Vec<Bytes>> {
     while !state.closed {
         let view = state.views.borrow_and_update().clone();
         let poll = state.watcher.poll(&view, state.process.now());
+        let polled = state.watcher.last_change(&view);
         drop(view);
         state.closed = poll.closed;
         if !poll.frames.is_empty() {
             return Some(poll.frames);
         }
-        if !state.closed {
-            wait(state, poll.wake_at).await;
+        if state.closed {
+            break;
+        }
+        let calls = state.watcher.calls();
+        if calls.is_empty() {
+            wait(state, polled, poll.wake_at).await;
+        } else {
+            state.watcher.answered(state.process.call_webhooks(&calls, None).await.ok()?);
         }
     }
     None
@@ -116,9 +123,7 @@ fn join(mut frames: Vec<Bytes>) -> Bytes {
 }
 
 /// Until the watched resource changes, the watcher has something to do, or the server stops.
-async fn wait(state: &mut State, wake_at: Option<Instant>) {
-    let resource = state.watcher.resource().clone();
-    let before = state.views.borrow().last_change(&resource);
+async fn wait(state: &mut State, polled: Revision, wake_at: Option<Instant>) {
     let clock = state.process.clock;
     let timer = async {
         match wake_at {
@@ -127,7 +132,7 @@ async fn wait(state: &mut State, wake_at: Option<Instant>) {
         }
     };
     tokio::select! {
-        changed = state.views.wait_for(|view| view.last_change(&resource) != before) => state.closed |= changed.is_err(),
+        changed = state.views.wait_for(|view| state.watcher.last_change(view) != polled) => state.closed |= changed.is_err(),
         () = timer => {}
         () = state.process.shutdown.cancelled() => state.closed = true,
     }

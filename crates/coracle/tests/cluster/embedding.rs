@@ -81,9 +81,13 @@ async fn waiting_says_what_did_not_happen() {
     let waited = |object: &'static str, condition: &'static str| cluster.wait_for(object, condition, SHORT);
     let error = waited("namespace/default", "phase=Terminating").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
-    assert_eq!(error.to_string(), "namespace/default is not phase=Terminating within 0.05 s");
+    assert_eq!(
+        error.to_string(),
+        "namespace/default is not phase=Terminating within 0.05 s\n  status: {\"phase\":\"Active\"}"
+    );
     let error = waited("shop/deployment/web", "Available").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
+    assert!(error.to_string().ends_with("\n  deployments.apps shop/web does not exist"), "{error}");
     let error = waited("deploymint/web", "Available").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert_eq!(error.to_string(), "the server doesn't have a resource type \"deploymint\"");
@@ -104,7 +108,8 @@ async fn a_bad_manifest_is_refused_and_what_came_before_stays() {
     assert!(!message.contains('\n'), "{message:?}");
     let nameless = "an object of the manifest has no apiVersion, no kind or no metadata.name";
     assert_eq!(refused("{apiVersion: v1, kind: ConfigMap}").await, (ErrorKind::Invalid, nameless.into()));
-    let unknown = "no matches for kind \"Gadget\" in version \"example.com/v1\"";
+    let unknown =
+        "no matches for kind \"Gadget\" in version \"example.com/v1\"; install its CustomResourceDefinition first";
     assert_eq!(
         refused("{apiVersion: example.com/v1, kind: Gadget, metadata: {name: a}}").await,
         (ErrorKind::Api, unknown.into())

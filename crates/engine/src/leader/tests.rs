@@ -32,7 +32,7 @@ fn leader_of_one_config_map(now: Now) -> (Leader, View) {
     store.apply(1, &coracle_store::Entry { transactions: vec![transaction], ..coracle_store::Entry::at(now.wall) });
     let (view, options) = (store.view(), Arc::new(ServerOptions::default()));
     let manager = Manager::new(vec![Box::new(Patcher)]);
-    (Leader::new(manager, &view, Registry::builtin(), (MemberId(1), options), Rng::seeded(1), 0, now), view)
+    (Leader::new(manager, &view, (MemberId(1), options), Rng::seeded(1), 0, now), view)
 }
 
 #[test]

@@ -155,7 +155,16 @@ impl World {
         let follower = &mut self.followers[f];
         let Some(stream) = &mut follower.stream else { return };
         let Some(view) = self.members[stream.member].serving_view() else { return };
-        let poll = stream.watcher.poll(view, now);
+        let mut poll = stream.watcher.poll(view, now);
+        let calls = stream.watcher.calls();
+        if !calls.is_empty() {
+            let absent = crate::WebhookScript::unreachable();
+            let played = calls.iter().map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
+            let (took, outcomes): (Vec<_>, _) = played.unzip();
+            stream.watcher.answered(outcomes);
+            stream.arrives = stream.arrives.max(now.mono) + took.into_iter().max().unwrap_or_default();
+            poll.wake_at = Some(now.mono);
+        }
         stream.arrives = stream.arrives.max(now.mono + delay);
         let (attempt, arrives) = (follower.attempt, stream.arrives);
         let wakes = poll.wake_at.filter(|at| stream.wakes.replace(*at) != Some(*at));
@@ -172,6 +181,10 @@ impl World {
     pub(super) fn wake_watch(&mut self, f: usize, attempt: u64) {
         let (now, follower) = (self.now.mono, &self.followers[f]);
         if follower.attempt == attempt && follower.stream.as_ref().is_some_and(|stream| stream.wakes == Some(now)) {
+            // A stream with more to tell asks for the same time again.
+            if let Some(stream) = &mut self.followers[f].stream {
+                stream.wakes = None;
+            }
             self.poll_watch(f);
         }
     }

@@ -1,0 +1,107 @@
+//! The events of a watch on a custom resource, whose objects may need a conversion webhook before the client can see them.
+
+use std::sync::Arc;
+
+use coracle_api::{Object, Revision, Status};
+use coracle_base::Now;
+use coracle_store::{Change, View};
+
+use super::{BYTES_MAX, EVENTS_MAX, Told, Watcher, frame};
+use crate::custom::Custom;
+use crate::error;
+use crate::webhook::{Calls, WebhookCall, WebhookOutcome};
+
+/// The state that only a watch on a custom resource has.
+#[derive(Debug)]
+pub(super) struct Converter {
+    pub(super) custom: Custom,
+    pub(super) calls: Calls,
+    /// The changes that wait for the webhook, and the position of the watch behind them.
+    pub(super) waiting: Option<(Vec<Change>, Revision)>,
+}
+
+impl Watcher {
+    /// The calls of a conversion webhook that the next events wait for. The driver asks after each poll.
+    pub fn calls(&self) -> Vec<WebhookCall> {
+        self.converter.as_ref().map(|converter| converter.calls.wanted()).unwrap_or_default()
+    }
+
+    /// Takes the outcomes of [`Self::calls`], in their order. The driver polls again after this.
+    pub fn answered(&mut self, outcomes: Vec<WebhookOutcome>) {
+        if let Some(converter) = &mut self.converter {
+            converter.calls.answered(outcomes);
+        }
+    }
+
+    /// Tells one batch of changes. The watch ends once its definition has changed, and the client resumes under the new one.
+    pub(super) fn tell_converted(&mut self, converter: &mut Converter, view: &View, now: Now, told: &mut Told) {
+        if converter.calls.is_waiting() {
+            return;
+        }
+        if let Err(status) = self.tell_batch(converter, view, now, told) {
+            told.push(frame::error(&status));
+            told.closed = true;
+        }
+    }
+
+    fn tell_batch(&mut self, converter: &mut Converter, view: &View, now: Now, told: &mut Told) -> Result<(), Status> {
+        let Converter { custom, calls, waiting } = converter;
+        // The old schema would prune new fields. The deletions before the end of a definition are still told.
+        if custom.is_outdated(view) && view.object(custom.definition.object.key()).is_some() {
+            told.closed = true;
+            return Ok(());
+        }
+        let (stored, position) = waiting.take().map_or_else(|| self.next_batch(view), Ok)?;
+        let mut changes = stored.clone();
+        let mut objects: Vec<_> =
+            changes.iter_mut().flat_map(|change| change.old.iter_mut().chain(&mut change.new)).collect();
+        let presented = custom.present(calls, &mut objects);
+        if calls.is_waiting() {
+            *waiting = Some((stored, position));
+            return Ok(());
+        }
+        calls.forget();
+        presented?;
+        for change in &changes {
+            self.tell(change, now, told);
+        }
+        self.position = position;
+        if self.initial.as_ref().is_some_and(std::collections::VecDeque::is_empty) {
+            self.tell_initial(now, told);
+        }
+        told.full = self.initial.is_some() || self.position < view.revision();
+        told.closed = !told.full && custom.is_outdated(view);
+        Ok(())
+    }
+
+    fn next_batch(&mut self, view: &View) -> Result<(Vec<Change>, Revision), Status> {
+        let (mut batch, mut bytes, mut position) = (Vec::new(), 0, self.position);
+        let has_room = |count: usize, bytes: usize| count < EVENTS_MAX && bytes < BYTES_MAX;
+        if let Some(initial) = &mut self.initial {
+            while has_room(batch.len(), bytes)
+                && let Some(object) = initial.pop_front()
+            {
+                bytes += object.body().len();
+                batch.push(Change { revision: object.revision(), old: None, new: Some(object) });
+            }
+            return Ok((batch, position));
+        }
+        if view.revision() <= position {
+            return Ok((batch, position));
+        }
+        let changes = view.changes_after(&self.resource.group_resource, position);
+        for change in changes.map_err(|expired| error::expired(&expired))? {
+            if !has_room(batch.len(), bytes) && change.revision > position {
+                return Ok((batch, position));
+            }
+            position = change.revision;
+            let inside =
+                |object: &&Arc<Object>| self.namespace.as_deref().is_none_or(|own| *object.key().namespace == *own);
+            if let Some(object) = change.new.as_ref().or(change.old.as_ref()).filter(inside) {
+                bytes += object.body().len();
+                batch.push(change);
+            }
+        }
+        Ok((batch, view.revision()))
+    }
+}

@@ -1,0 +1,186 @@
+//! CustomResourceDefinitions: one controller accepts their names, and another deletes their objects before they go.
+//!
+//! Both read the view's registry and never parse a schema. Reasons and messages are those of `k8s.io/apiextensions-apiserver`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_api::registry::Definition;
+use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
+use coracle_api::{Fields, Object, ObjectKey};
+use coracle_base::Timestamp;
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use crate::object::{condition, delete, list, patch, set_condition, text};
+use crate::{Action, Context, Controller, Outcome, Watch};
+
+/// How many actions one reconcile returns; the manager takes no more.
+const BATCH_MAX: usize = 100;
+/// A reconcile reads all names of a group. The controller rests this long for each hundred definitions in the group.
+const REST: Duration = Duration::from_millis(2);
+
+/// Sets `status.acceptedNames` and the conditions `NamesAccepted`, `Established` and `KubernetesAPIApprovalPolicyConformant`.
+///
+/// Its key is the API group, so that two definitions never get the same name.
+#[derive(Debug, Default)]
+pub struct CrdNamingController;
+
+impl Controller for CrdNamingController {
+    fn name(&self) -> &'static str {
+        "crd-naming-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::of(CUSTOM_RESOURCE_DEFINITIONS, |_, definition| {
+            let group = definition.key().name.split_once('.').map_or("", |(_, group)| group);
+            vec![ObjectKey::new(CUSTOM_RESOURCE_DEFINITIONS, "", group)]
+        })]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let registry = context.view.registry();
+        let group = registry.definitions_of(&key.name);
+        let mut taken = None;
+        let actions = group.iter().filter(|definition| !is_settled(definition)).filter_map(|definition| {
+            let all = || group.iter().flat_map(|other| names_in(&other.status["acceptedNames"])).collect();
+            accept(definition, taken.get_or_insert_with(all), context.now.wall)
+        });
+        let rest = REST * (group.len() / 100) as u32;
+        Outcome { actions: actions.take(BATCH_MAX).collect(), requeue_after: None, rest }
+    }
+}
+
+/// A name, and whether it names a kind. Kinds and resources do not conflict with each other.
+type Name<'a> = (bool, &'a str);
+
+/// Each field of the names, with the reason of its conflict.
+const NAMES: [(&str, &str); 5] = [
+    ("plural", "PluralConflict"),
+    ("singular", "SingularConflict"),
+    ("shortNames", "ShortNamesConflict"),
+    ("kind", "KindConflict"),
+    ("listKind", "ListKindConflict"),
+];
+
+fn names_at<'a>(names: &'a Value, field: &'static str) -> impl Iterator<Item = Name<'a>> {
+    let all = list(&names[field]).iter().chain([&names[field]]).filter_map(Value::as_str);
+    all.map(move |name| (matches!(field, "kind" | "listKind"), name))
+}
+
+fn names_in(names: &Value) -> impl Iterator<Item = Name<'_>> {
+    NAMES.into_iter().flat_map(|(field, _)| names_at(names, field))
+}
+
+const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
+
+fn is_settled(definition: &Definition) -> bool {
+    let recorded = || condition(list(&definition.status["conditions"]), APPROVAL).map(|found| text(&found["message"]));
+    definition.is_accepted() && approval(definition).is_none_or(|(.., message)| recorded() == Some(&message))
+}
+
+/// Status, reason and message of the approval that the groups of the Kubernetes project need.
+fn approval(definition: &Definition) -> Option<(&'static str, &'static str, String)> {
+    const ANNOTATION: Fields = Fields::Only(&[("annotations", Fields::Only(&[(Definition::APPROVAL, Fields::All)]))]);
+    if !Definition::needs_approval(&definition.group_resource.group) {
+        return None;
+    }
+    let metadata = ANNOTATION.read(&definition.object.metadata_json()).ok()?;
+    Some(match metadata["annotations"][Definition::APPROVAL].as_str()? {
+        why if why.starts_with("unapproved") => ("False", "UnapprovedAnnotation", format!("not approved: {why:?}")),
+        url => ("True", "ApprovedAnnotation", format!("approved in {url}")),
+    })
+}
+
+/// Gives a definition each name that is free. A name that the definition gives up stays taken until the next reconcile.
+fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: Timestamp) -> Option<Action> {
+    let (wanted, before) = (&definition.names, &definition.status["acceptedNames"]);
+    let mut own: BTreeSet<Name<'_>> = names_in(before).collect();
+    let mut accepted = json!({"categories": wanted["categories"]});
+    let mut conflict = None;
+    for (field, reason) in NAMES {
+        if let Some((_, name)) = names_at(wanted, field).find(|name| taken.contains(name) && !own.contains(name)) {
+            conflict = Some((reason, format!("{name:?} is already in use")));
+        } else {
+            accepted[field] = wanted[field].clone();
+            own.extend(names_at(wanted, field));
+        }
+    }
+    taken.extend(own);
+    let mut conditions = list(&definition.status["conditions"]).to_vec();
+    let mut set =
+        |name, status, reason, message: &str| set_condition(&mut conditions, name, status, reason, message, now);
+    if let Some((reason, message)) = conflict {
+        set("NamesAccepted", "False", reason, &message);
+        if !definition.has_condition("Established") {
+            set("Established", "False", "NotAccepted", "not all names are accepted");
+        }
+    } else {
+        set("NamesAccepted", "True", "NoConflicts", "no conflicts found");
+        set("Established", "True", "InitialNamesAccepted", "the initial names have been accepted");
+    }
+    if let Some((status, reason, message)) = approval(definition) {
+        set(APPROVAL, status, reason, &message);
+    }
+    let renamed = accepted.as_object().into_iter().flatten().any(|(field, name)| before[field] != *name);
+    (renamed || conditions != list(&definition.status["conditions"])).then(|| {
+        let status = json!({"status": {"acceptedNames": accepted, "conditions": conditions}});
+        patch(&definition.object, Some("status"), status)
+    })
+}
+
+/// Deletes the objects of a terminating definition, then removes the definition's finalizer.
+#[derive(Debug, Default)]
+pub struct CrdFinalizer;
+
+impl Controller for CrdFinalizer {
+    fn name(&self) -> &'static str {
+        "crd-finalizer"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::own(CUSTOM_RESOURCE_DEFINITIONS), Watch::every(terminating_definition_of)]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let Context { view, now } = context;
+        let Some(object) = view.object(key).filter(|object| waits(object)) else { return Outcome::default() };
+        let registry = view.registry();
+        if let Some(definition) = registry.definition_named(&key.name) {
+            let remain = definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
+            let (status, reason, message) = if remain {
+                ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress")
+            } else {
+                ("False", "InstanceDeletionCompleted", "removed all instances")
+            };
+            let mut conditions = list(&definition.status["conditions"]).to_vec();
+            set_condition(&mut conditions, "Terminating", status, reason, message, now.wall);
+            if conditions != list(&definition.status["conditions"]) {
+                return vec![patch(object, Some("status"), json!({"status": {"conditions": conditions}}))].into();
+            }
+            if remain {
+                let all = view.list(&definition.group_resource, None);
+                let standing = all.filter(|object| object.metadata().deletion_timestamp.is_none());
+                return standing.take(BATCH_MAX).map(|object| delete(object, None)).collect::<Vec<_>>().into();
+            }
+        }
+        let kept: Vec<_> = object.metadata().finalizers.iter().filter(|name| *name != Definition::FINALIZER).collect();
+        vec![patch(object, None, json!({"metadata": {"finalizers": kept}}))].into()
+    }
+}
+
+fn waits(definition: &Object) -> bool {
+    let metadata = definition.metadata();
+    metadata.deletion_timestamp.is_some() && metadata.finalizers.iter().any(|name| name == Definition::FINALIZER)
+}
+
+fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
+    let resource = &object.key().resource;
+    // Every custom group has a dot, so changes of pods and workloads cost no look-up.
+    if !resource.group.contains('.') {
+        return Vec::new();
+    }
+    let registry = view.registry();
+    let terminating = registry.definition(resource).filter(|definition| waits(&definition.object));
+    terminating.map(|definition| definition.object.key().clone()).into_iter().collect()
+}

@@ -1,0 +1,51 @@
+//! The registry of a view, cached by the last change of the CustomResourceDefinitions.
+//!
+//! The cache changes no result. A new registry shares all unchanged definitions with an earlier one.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
+use coracle_api::{Registry, Revision};
+
+use crate::View;
+
+/// How many registries stay cached. Requests read views that are a few revisions behind the leader's.
+const KEPT_MAX: usize = 4;
+
+/// The newest registries of one store.
+#[derive(Default)]
+pub(crate) struct Registries(Mutex<BTreeMap<Revision, Registry>>);
+
+impl Registries {
+    pub(crate) fn of(&self, view: &View) -> Registry {
+        let changed = view.last_change(&CUSTOM_RESOURCE_DEFINITIONS);
+        if changed == Revision(0) {
+            return Registry::builtin();
+        }
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let nearest = {
+            let kept = lock();
+            let nearest = kept.range(..=changed).next_back().or_else(|| kept.first_key_value());
+            nearest.map(|(revision, registry)| (*revision, registry.clone()))
+        };
+        let (revision, mut registry) = nearest.unwrap_or_else(|| (Revision(u64::MAX), Registry::builtin()));
+        if revision == changed {
+            return registry;
+        }
+        match (revision < changed).then(|| view.changes_after(&CUSTOM_RESOURCE_DEFINITIONS, revision)) {
+            Some(Ok(changes)) => {
+                for object in changes.iter().filter_map(|change| change.new.as_ref().or(change.old.as_ref())) {
+                    registry.define(&object.key().name, view.object(object.key()));
+                }
+            }
+            _ => registry.define_all(&mut view.list(&CUSTOM_RESOURCE_DEFINITIONS, None)),
+        }
+        let mut kept = lock();
+        kept.insert(changed, registry.clone());
+        if kept.len() > KEPT_MAX {
+            kept.pop_first();
+        }
+        registry
+    }
+}
