@@ -4,9 +4,11 @@
 
 mod containers;
 mod crashes;
+mod definitions;
 mod deletion;
 mod determinism;
 mod guests;
+mod jobs;
 mod members;
 mod members_swarm;
 mod mutations;
@@ -15,6 +17,7 @@ mod placement;
 mod rollouts;
 mod scale;
 mod swarm;
+mod webhooks;
 
 use std::time::Duration;
 

@@ -3,22 +3,29 @@
 //! One file a kind. A kind's file holds its defaults, its preparation and validation, its selectable fields and its columns;
 //! nothing here reads a request's path or answers one.
 
+mod addresses;
+mod api_service;
 mod config_map;
 mod controller_revision;
+mod csi;
+pub(crate) mod custom_resource_definition;
 mod deployment;
 mod descriptions;
+mod device;
 mod endpoint_slice;
 mod endpoints;
 mod event;
-mod generic;
+mod flow_control;
 mod ingress;
 mod ingress_class;
+mod job;
 mod lease;
 mod metrics;
 mod namespace;
 mod network_policy;
 mod node;
 pub(crate) mod pod;
+mod pod_template;
 mod priority_class;
 mod replica_set;
 mod role;
@@ -28,47 +35,87 @@ mod scale;
 mod secret;
 mod service;
 mod service_account;
-mod table;
+pub(crate) mod signing_request;
+mod storage_class;
+pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod value;
+mod webhook_configuration;
+
+use std::sync::{Arc, LazyLock};
 
 use coracle_api::GroupResource;
 
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 
-/// The strategy of a resource, or of a subresource's body (`scales` of group `autoscaling`, `bindings` of the core group).
-/// A resource that has no rules of its own gets one that adds nothing.
-pub fn strategy_of(resource: &GroupResource) -> &'static dyn Strategy {
+/// Builds rules at their first use, so that a start pays only for the kinds that it writes.
+macro_rules! once {
+    ($rules:expr) => {{
+        static RULES: LazyLock<Arc<Rules>> = LazyLock::new(|| Arc::new($rules));
+        LazyLock::force(&RULES)
+    }};
+}
+
+/// The rules of a built-in resource, or of a subresource's body (`scales` of group `autoscaling`, `bindings` of the core group).
+/// A resource that has no rules of its own gets [`Rules::plain`].
+pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
     match (&*resource.group, &*resource.resource) {
-        ("", "configmaps") => &config_map::ConfigMapStrategy,
-        ("", "endpoints") => &endpoints::EndpointsStrategy,
-        ("", "events") => &event::EventStrategy::Core,
-        ("events.k8s.io", "events") => &event::EventStrategy::Events,
-        ("", "namespaces") => &namespace::NamespaceStrategy,
-        ("", "nodes") => &node::NodeStrategy,
-        ("", "pods") => &pod::PodStrategy,
-        ("", "secrets") => &secret::SecretStrategy,
-        ("", "serviceaccounts") => &service_account::ServiceAccountStrategy,
-        ("", "services") => &service::ServiceStrategy,
-        ("", "bindings") => &scale::BindingStrategy,
-        ("apps", "controllerrevisions") => &controller_revision::ControllerRevisionStrategy,
-        ("apps", "deployments") => &deployment::DeploymentStrategy,
-        ("apps", "replicasets") => &replica_set::ReplicaSetStrategy,
-        ("autoscaling", "scales") => &scale::ScaleStrategy,
-        ("coordination.k8s.io", "leases") => &lease::LeaseStrategy,
-        ("discovery.k8s.io", "endpointslices") => &endpoint_slice::EndpointSliceStrategy,
-        ("metrics.k8s.io", "nodes") => &metrics::NodeMetricsStrategy,
-        ("metrics.k8s.io", "pods") => &metrics::PodMetricsStrategy,
-        ("networking.k8s.io", "ingressclasses") => &ingress_class::IngressClassStrategy,
-        ("networking.k8s.io", "ingresses") => &ingress::IngressStrategy,
-        ("networking.k8s.io", "networkpolicies") => &network_policy::NetworkPolicyStrategy,
-        ("node.k8s.io", "runtimeclasses") => &runtime_class::RuntimeClassStrategy,
-        ("rbac.authorization.k8s.io", "clusterrolebindings") => &role_binding::RoleBindingStrategy::ClusterRoleBinding,
-        ("rbac.authorization.k8s.io", "clusterroles") => &role::RoleStrategy::ClusterRole,
-        ("rbac.authorization.k8s.io", "rolebindings") => &role_binding::RoleBindingStrategy::RoleBinding,
-        ("rbac.authorization.k8s.io", "roles") => &role::RoleStrategy::Role,
-        ("scheduling.k8s.io", "priorityclasses") => &priority_class::PriorityClassStrategy,
-        _ => &generic::GenericStrategy,
+        ("", "configmaps") => once!(config_map::rules()),
+        ("", "endpoints") => once!(endpoints::rules()),
+        ("", "events") => once!(event::rules(event::EventStrategy::Core)),
+        ("events.k8s.io", "events") => once!(event::rules(event::EventStrategy::Events)),
+        ("", "namespaces") => once!(namespace::rules()),
+        ("", "nodes") => once!(node::rules()),
+        ("", "pods") => once!(pod::rules()),
+        ("", "secrets") => once!(secret::rules()),
+        ("", "serviceaccounts") => once!(service_account::rules()),
+        ("", "services") => once!(service::rules()),
+        ("", "bindings") => once!(scale::binding_rules()),
+        ("apps", "controllerrevisions") => once!(controller_revision::rules()),
+        ("apps", "deployments") => once!(deployment::rules()),
+        ("apps", "replicasets") => once!(replica_set::rules()),
+        ("autoscaling", "scales") => once!(scale::rules()),
+        ("admissionregistration.k8s.io", "mutatingwebhookconfigurations") => once!(webhook_configuration::mutating()),
+        ("admissionregistration.k8s.io", "validatingwebhookconfigurations") => {
+            once!(webhook_configuration::validating())
+        }
+        ("apiregistration.k8s.io", "apiservices") => once!(api_service::rules()),
+        ("apiextensions.k8s.io", "customresourcedefinitions") => once!(custom_resource_definition::rules()),
+        ("coordination.k8s.io", "leases") => once!(lease::rules()),
+        ("discovery.k8s.io", "endpointslices") => once!(endpoint_slice::rules()),
+        ("metrics.k8s.io", "nodes") => once!(metrics::node_rules()),
+        ("metrics.k8s.io", "pods") => once!(metrics::pod_rules()),
+        ("networking.k8s.io", "ingressclasses") => once!(ingress_class::rules()),
+        ("networking.k8s.io", "ingresses") => once!(ingress::rules()),
+        ("networking.k8s.io", "networkpolicies") => once!(network_policy::rules()),
+        ("node.k8s.io", "runtimeclasses") => once!(runtime_class::rules()),
+        ("rbac.authorization.k8s.io", "clusterrolebindings") => {
+            once!(role_binding::rules(role_binding::RoleBindingStrategy::ClusterRoleBinding))
+        }
+        ("rbac.authorization.k8s.io", "clusterroles") => once!(role::rules(role::RoleStrategy::ClusterRole)),
+        ("rbac.authorization.k8s.io", "rolebindings") => {
+            once!(role_binding::rules(role_binding::RoleBindingStrategy::RoleBinding))
+        }
+        ("rbac.authorization.k8s.io", "roles") => once!(role::rules(role::RoleStrategy::Role)),
+        ("scheduling.k8s.io", "priorityclasses") => once!(priority_class::rules()),
+        ("batch", "jobs") => once!(job::rules()),
+        ("", "podtemplates") => once!(pod_template::rules()),
+        ("networking.k8s.io", "ipaddresses") => once!(addresses::ip_address()),
+        ("networking.k8s.io", "servicecidrs") => once!(addresses::service_cidr()),
+        ("flowcontrol.apiserver.k8s.io", "flowschemas") => once!(flow_control::flow_schema()),
+        ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => once!(flow_control::priority_level()),
+        ("storage.k8s.io", "csidrivers") => once!(csi::driver()),
+        ("storage.k8s.io", "csinodes") => once!(csi::node()),
+        ("storage.k8s.io", "csistoragecapacities") => once!(csi::storage_capacity()),
+        ("storage.k8s.io", "volumeattachments") => once!(csi::volume_attachment()),
+        ("storage.k8s.io", "storageclasses") => once!(storage_class::rules()),
+        ("storage.k8s.io", "volumeattributesclasses") => once!(storage_class::volume_attributes_class()),
+        ("certificates.k8s.io", "certificatesigningrequests") => once!(signing_request::rules()),
+        ("resource.k8s.io", "deviceclasses") => once!(device::class()),
+        ("resource.k8s.io", "resourceclaims") => once!(device::claim::rules()),
+        ("resource.k8s.io", "resourceclaimtemplates") => once!(device::claim::template()),
+        ("resource.k8s.io", "resourceslices") => once!(device::slice::rules()),
+        _ => once!(Rules::plain()),
     }
 }

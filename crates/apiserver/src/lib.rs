@@ -5,20 +5,22 @@
 //!
 //! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until it answers, watches or tunnels:
 //! a proposed transaction is settled by the store, and the machine goes on from a view that has it. A [`Watcher`] is polled with
-//! the current view whenever [`coracle_store::View::last_change`] of its resource has moved, or the time it named has come.
+//! the current view whenever [`Watcher::last_change`] has moved, or the time it named has come.
 
+mod admission;
+pub mod aggregator;
 mod answer;
 pub mod audit;
 mod authorize;
 mod bounds;
 mod callout;
 mod context;
+mod custom;
 mod decode;
 mod discovery;
 mod error;
 mod external_ips;
 mod health;
-mod kind_rules;
 pub mod kinds;
 mod machine;
 mod managed_fields;
@@ -31,12 +33,14 @@ mod pod_security;
 mod request;
 mod review;
 mod route;
+pub mod rules;
 pub mod service_account;
 pub mod strategy;
 mod subresource;
 pub mod validation;
 mod verb;
 mod watcher;
+mod webhook;
 
 /// Kubernetes' roles: who decides by them, and what rules hold.
 pub mod rbac {
@@ -46,9 +50,11 @@ pub mod rbac {
 
 pub use answer::Listing;
 pub use callout::Callout;
+pub use kinds::signing_request::request_der;
 pub use machine::{LogOptions, Next, Proposed, RequestMachine, Resume, SessionStreams, TunnelSpec};
 pub use metrics::{ContainerRates, NodeUsage, Rates};
 pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
-pub use options::ServerOptions;
+pub use options::{ServerOptions, X509Parser};
 pub use watcher::{WatchPoll, Watcher};
+pub use webhook::{ClientConfig, WebhookCall, WebhookOutcome, WebhookScript};

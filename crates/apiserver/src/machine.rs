@@ -7,7 +7,7 @@ mod collection;
 
 use std::sync::Arc;
 
-use coracle_api::{Object, ObjectKey, Registry, Request, Response, Revision, Status};
+use coracle_api::{Object, ObjectKey, Request, Response, Revision, Status};
 use coracle_base::{Now, Rng};
 use coracle_store::{Applied, Refused, Transaction, View};
 
@@ -15,9 +15,10 @@ use self::collection::Collection;
 use crate::answer::{ListMeta, Listing};
 use crate::authorize::{Access, effective_user};
 use crate::callout::{Asked, Callout};
-use crate::context::{Finish, Proposal, Shape, Step};
+use crate::context::{Annotations, Finish, Proposal, Step};
 use crate::route::{self, Routed, Run};
 use crate::watcher::Watcher;
+use crate::webhook::{Calls, WebhookOutcome};
 use crate::{Heartbeats, ServerOptions, answer, error};
 
 /// How often a request is run again after a conflict.
@@ -42,6 +43,8 @@ pub enum Resume {
     NotReached,
     /// What came of a callout.
     Called(Result<serde_json::Value, Status>),
+    /// What came of each call of [`Callout::Webhooks`], in their order.
+    Answered(Vec<WebhookOutcome>),
 }
 
 /// What became of one of several transactions.
@@ -147,6 +150,15 @@ pub enum TunnelSpec {
         /// Which streams the client wants.
         streams: SessionStreams,
     },
+    /// The request itself, passed on to an aggregated API server.
+    Aggregated {
+        /// The server.
+        backend: crate::aggregator::Backend,
+        /// The user to name to it, after impersonation.
+        user: Box<coracle_api::UserInfo>,
+        /// The body of the request.
+        body: bytes::Bytes,
+    },
     /// An HTTP request passed on to a pod or a service.
     Proxy {
         /// Namespace.
@@ -168,7 +180,6 @@ pub enum TunnelSpec {
 #[derive(Debug)]
 pub struct RequestMachine {
     options: Arc<ServerOptions>,
-    registry: Registry,
     request: Request,
     heartbeats: Heartbeats,
     rng: Rng,
@@ -178,7 +189,8 @@ pub struct RequestMachine {
     warnings: Vec<String>,
     /// A warning that the answer gets whatever comes of the request.
     notice: Option<String>,
-    annotations: Vec<(&'static str, String)>,
+    annotations: Annotations,
+    calls: Calls,
 }
 
 #[derive(Debug)]
@@ -191,10 +203,22 @@ enum Stage {
     Proposed(Box<Pending>),
     /// A callout is under way.
     Asked(Box<Asked>),
+    /// Webhooks are being called.
+    Calling(Box<Replay>),
     /// A round of a collection's deletions is under way.
     Deleting(Box<Collection>),
     /// It has answered.
     Over,
+}
+
+/// What a verb ran with when it called a webhook. It runs with the same again once the answer is there.
+#[derive(Debug)]
+struct Replay {
+    view: View,
+    now: Now,
+    waited: bool,
+    /// The collection whose next object is being admitted.
+    collection: Option<Box<Collection>>,
 }
 
 /// What is needed when a transaction is settled.
@@ -209,13 +233,12 @@ struct Pending {
 impl RequestMachine {
     /// A machine for a request; `rng` gives uids and generated names.
     pub fn new(options: Arc<ServerOptions>, request: Request, rng: Rng) -> Self {
-        let registry = Registry::builtin();
         let heartbeats = Heartbeats::default();
         Self {
             options,
-            registry,
             request,
             heartbeats,
+            calls: Calls::new(rng.clone().fork()),
             rng,
             stage: Stage::Idle,
             retries: 0,
@@ -258,6 +281,13 @@ impl RequestMachine {
             (Stage::Proposed(pending), Resume::Settled(Err(refused))) => self.refused(view, now, *pending, refused),
             (Stage::Proposed(_), Resume::Unsettled(status)) => self.respond(Response::from(status)),
             (Stage::Asked(asked), Resume::Called(outcome)) => self.respond(asked.answer(outcome, view, now)),
+            (Stage::Calling(replay), Resume::Answered(outcomes)) => {
+                self.calls.answered(outcomes);
+                match replay.collection {
+                    Some(collection) => self.delete(&replay.view, replay.now, collection),
+                    None => self.run(&replay.view, replay.now, replay.waited),
+                }
+            }
             (Stage::Deleting(mut collection), Resume::SettledAll(outcomes)) => match collection.settled(outcomes) {
                 Ok(()) => self.delete(view, now, collection),
                 Err(status) => self.respond(Response::from(status)),
@@ -281,9 +311,10 @@ impl RequestMachine {
     fn run(&mut self, view: &View, now: Now, waited: bool) -> Next {
         self.warnings.clear();
         self.annotations.clear();
+        let rng = self.rng.clone();
         let mut run = Run {
             options: &self.options,
-            registry: &self.registry,
+            registry: &view.registry(),
             request: &self.request,
             view,
             heartbeats: &self.heartbeats,
@@ -291,12 +322,24 @@ impl RequestMachine {
             rng: &mut self.rng,
             warnings: &mut self.warnings,
             annotations: &mut self.annotations,
+            calls: &mut self.calls,
             waited,
         };
-        match route::run(&mut run) {
+        let outcome = route::run(&mut run);
+        if self.calls.is_waiting() {
+            self.rng = rng;
+            return self.call(Replay { view: view.clone(), now, waited, collection: None });
+        }
+        self.calls.forget();
+        match outcome {
             Ok((step, routed)) => self.take(view, now, step, routed),
             Err(status) => self.respond(Response::from(status)),
         }
+    }
+
+    fn call(&mut self, replay: Replay) -> Next {
+        self.stage = Stage::Calling(Box::new(replay));
+        Next::Call(Callout::Webhooks(self.calls.wanted()))
     }
 
     fn take(&mut self, view: &View, now: Now, step: Step, routed: Option<Routed>) -> Next {
@@ -347,12 +390,13 @@ impl RequestMachine {
                 let object = Object::new(key, applied.revision, *value, coracle_api::Attributes::new());
                 presenter.object(200, &object)
             }
+            Finish::Converted { code, object, shape } => {
+                let revision =
+                    applied.objects.iter().flatten().next().map_or(applied.revision, |stored| stored.revision());
+                presenter.shaped(code, &Arc::unwrap_or_clone(object).at(revision), shape)
+            }
             Finish::Written { code, write, shape } => match applied.objects.get(write) {
-                Some(Some(object)) if shape == Shape::Object => presenter.object(code, object),
-                Some(Some(object)) => {
-                    let value = object.value(Some(&routed.resource().gvk));
-                    presenter.value(code, &crate::subresource::scale::scale_of(&value))
-                }
+                Some(Some(object)) => presenter.shaped(code, object, shape),
                 _ => Response::from(Status::internal("the write left no object")),
             },
         };
@@ -380,7 +424,7 @@ impl RequestMachine {
     fn delete(&mut self, view: &View, now: Now, mut collection: Box<Collection>) -> Next {
         let mut run = Run {
             options: &self.options,
-            registry: &self.registry,
+            registry: &view.registry(),
             request: &self.request,
             view,
             heartbeats: &self.heartbeats,
@@ -388,9 +432,13 @@ impl RequestMachine {
             rng: &mut self.rng,
             warnings: &mut self.warnings,
             annotations: &mut self.annotations,
+            calls: &mut self.calls,
             waited: false,
         };
         match collection.next(&mut run) {
+            Err(_) if self.calls.is_waiting() => {
+                self.call(Replay { view: view.clone(), now, waited: false, collection: Some(collection) })
+            }
             Ok(transactions) if transactions.is_empty() => self.respond(collection.into_response()),
             Ok(transactions) => {
                 self.stage = Stage::Deleting(collection);

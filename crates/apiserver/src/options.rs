@@ -27,6 +27,12 @@ pub struct ServerOptions {
     pub max_namespace_bytes: usize,
     /// The cluster CA's certificate, PEM: what `kube-root-ca.crt` holds.
     pub ca_certificate: String,
+    /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a CertificateSigningRequest.
+    pub x509: Option<X509Parser>,
+    /// The authority that signs the front proxy's certificate, PEM. Empty where the driver reaches no aggregated API server.
+    pub front_proxy_ca_certificate: String,
+    /// The discovery documents of aggregated API servers.
+    pub documents: Arc<crate::aggregator::Documents>,
     /// The public keys of the cluster's ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
     /// The address that clients reach the server by, as `host:port`, for discovery.
@@ -35,6 +41,15 @@ pub struct ServerOptions {
     pub authorizer: Arc<Authorizer>,
     /// The OpenAPI documents, and where their descriptions come from.
     pub openapi: Arc<OpenApi>,
+}
+
+/// Pure functions over DER. The driver supplies them, because the library behind them links a source of randomness.
+#[derive(Clone, Copy, Debug)]
+pub struct X509Parser {
+    /// Verifies the signature of a certificate request, and returns whether its subject names this organization.
+    pub request_names: fn(&[u8], &str) -> Result<bool, String>,
+    /// Checks that the bytes are a certificate.
+    pub check_certificate: fn(&[u8]) -> Result<(), String>,
 }
 
 impl Default for ServerOptions {
@@ -49,6 +64,9 @@ impl Default for ServerOptions {
             max_body: 3 << 20,
             max_namespace_bytes: 256 << 20,
             ca_certificate: String::new(),
+            x509: None,
+            front_proxy_ca_certificate: String::new(),
+            documents: Arc::default(),
             token_keys: r#"{"keys":[]}"#.into(),
             advertise: "127.0.0.1:6443".into(),
             authorizer: Arc::default(),

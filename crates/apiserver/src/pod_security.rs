@@ -16,7 +16,7 @@ use serde_json::Value;
 use self::checks::Pod;
 use self::policy::{Bar, Level, Policy};
 use crate::context::Context;
-use crate::{error, kind_rules};
+use crate::error;
 
 /// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or after a second; here the request
 /// holds its thread meanwhile, for some 20 microseconds a pod.
@@ -40,7 +40,7 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     if context.is_core("namespaces") {
         return if subresource.is_empty() { admit_namespace(context, object, old) } else { Ok(()) };
     }
-    let Some(template) = kind_rules::pod_template(context.resource, object) else { return Ok(()) };
+    let Some(template) = context.strategy.pod_template.and_then(|at| object.pointer(at)) else { return Ok(()) };
     let is_pod = context.is_core("pods");
     let is_ignored = if is_pod { IGNORED.contains(&subresource) } else { !subresource.is_empty() };
     if is_ignored {
@@ -51,7 +51,7 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     let (policy, wrong) = Policy::of(|label| namespace.metadata().labels.get(label).map(String::as_str));
     if wrong.is_empty() && policy.asks_nothing(is_pod) {
         if is_pod {
-            context.annotations.push((ENFORCED, NOTHING_ENFORCED.to_owned()));
+            context.annotations.push((ENFORCED.into(), NOTHING_ENFORCED.to_owned()));
         }
         return Ok(());
     }
@@ -59,16 +59,16 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
         return Ok(());
     }
     if !wrong.is_empty() {
-        context.annotations.push((ERROR, format!("Failed to parse policy: {}", Cause::join(&wrong))));
+        context.annotations.push((ERROR.into(), format!("Failed to parse policy: {}", Cause::join(&wrong))));
     }
     let pod = Pod::of(template);
     if is_pod {
-        context.annotations.push((ENFORCED, policy.enforce.to_string()));
+        context.annotations.push((ENFORCED.into(), policy.enforce.to_string()));
     }
     let audited = checks::violations(policy.audit, &pod);
     if !audited.is_empty() {
         let text = format!("would violate PodSecurity \"{}\": {}", policy.audit, checks::details(&audited));
-        context.annotations.push((VIOLATIONS, text));
+        context.annotations.push((VIOLATIONS.into(), text));
     }
     if is_pod {
         let found = checks::violations(policy.enforce, &pod);

@@ -1,17 +1,16 @@
-//! What a kind adds to the machinery that is the same for all: defaults, validation, preparation, selectable fields, columns.
+//! The hooks for the parts of a kind that are code. Its data is in [`crate::rules::Rules`].
 //!
 //! A strategy is pure: it looks at values and at a view, and changes the value it is given.
 
 use std::fmt;
 
-use coracle_api::{Attributes, Cause, Fields, Request, Status};
+use coracle_api::{Attributes, Cause, Request, Status};
 use coracle_base::{Now, Rng};
 use coracle_store::{Settlement, View};
 use serde_json::Value;
 
 use crate::ServerOptions;
-use crate::validation::meta::Finalizers;
-use crate::validation::name::NameRule;
+use crate::rules::Row;
 
 /// What a strategy may look at.
 #[derive(Debug)]
@@ -32,31 +31,7 @@ pub struct StrategyContext<'a> {
     pub warnings: &'a mut Vec<String>,
 }
 
-/// A column of a Table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Column {
-    /// The title.
-    pub name: &'static str,
-    /// `string`, `integer`, `boolean`, `date`.
-    pub kind: &'static str,
-    /// `name` for the first column, else empty.
-    pub format: &'static str,
-    /// What it shows.
-    pub description: &'static str,
-    /// 0 always, 1 with `-o wide`.
-    pub priority: i32,
-}
-
-/// A row of a Table.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Row {
-    /// One cell a column.
-    pub cells: Vec<Value>,
-    /// The row's conditions (pods that have completed).
-    pub conditions: Vec<Value>,
-}
-
-/// What a kind adds. Values are whole objects with `kind` and `apiVersion`, in the storage version.
+/// The code of a kind. Values are whole objects with `kind` and `apiVersion`, in the storage version.
 pub trait Strategy: fmt::Debug + Send + Sync {
     /// Fills in what the user left out, on every write; it must be idempotent.
     fn default(&self, object: &mut Value) {
@@ -79,31 +54,6 @@ pub trait Strategy: fmt::Debug + Send + Sync {
     fn validate_delete(&self, context: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {
         let _ = (context, object);
         Ok(())
-    }
-
-    /// What the names of its objects look like.
-    fn name_rule(&self) -> NameRule {
-        NameRule::Subdomain
-    }
-
-    /// What the names of its finalizers look like.
-    fn finalizers(&self) -> Finalizers {
-        Finalizers::Qualified
-    }
-
-    /// Whether its objects have a `metadata.generation`, which starts at 1.
-    fn has_generation(&self) -> bool {
-        false
-    }
-
-    /// Whether a PUT without a `metadata.resourceVersion` overwrites what is there; otherwise it is refused.
-    fn allows_unconditional_update(&self) -> bool {
-        true
-    }
-
-    /// Whether a change from `old` to `new` raises `metadata.generation`; the default: `spec` differs.
-    fn generation_changed(&self, new: &Value, old: &Value) -> bool {
-        new.get("spec") != old.get("spec")
     }
 
     /// What is wrong with a new object (without `old`) or with an update, in Kubernetes' words and order; its metadata is checked
@@ -131,25 +81,15 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// The values of the kind's selectable fields beyond name and namespace: every one that it supports, empty ones too.
+    /// The values of the selectable fields that are computed, and not read from their path.
     fn attributes(&self, object: &Value) -> Attributes {
         let _ = object;
         Attributes::new()
     }
 
-    /// The names of its selectable fields beyond `metadata.name` and `metadata.namespace`.
-    fn selectable_fields(&self) -> &'static [&'static str] {
-        &[]
+    /// The whole row, for a kind whose cells depend on each other. A row without cells leaves them to the columns.
+    fn row(&self, object: &Value, now: Now) -> Row {
+        let _ = (object, now);
+        Row::default()
     }
-
-    /// The columns of its Table.
-    fn columns(&self) -> &'static [Column];
-
-    /// What [`Self::row`] looks at: a Table of many objects reads no more.
-    fn row_fields(&self) -> Fields {
-        Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))])
-    }
-
-    /// Its row.
-    fn row(&self, object: &Value, now: Now) -> Row;
 }

@@ -6,8 +6,9 @@
 pub mod field;
 pub mod label;
 pub mod meta;
-pub mod name;
+pub use coracle_api::name;
 
+pub(crate) mod admission;
 pub(crate) mod claim;
 pub(crate) mod container;
 pub(crate) mod go_value;

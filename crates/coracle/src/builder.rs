@@ -53,11 +53,14 @@ pub struct ClusterBuilder {
     pub(crate) nodes: Option<usize>,
     pub(crate) fake_nodes: usize,
     pub(crate) scripts: BTreeMap<String, Script>,
+    pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) key_dir: Option<PathBuf>,
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) clock: ClusterClock,
     pub(crate) seed: Option<u64>,
+    /// The manifests of [`Self::crd`], or the reason why one does not serialise.
+    definitions: Vec<Result<String, String>>,
     pub(crate) images: Vec<Image>,
     pub(crate) capacity: Option<Capacity>,
     #[cfg(feature = "wasm")]
@@ -189,6 +192,14 @@ impl ClusterBuilder {
         self
     }
 
+    /// The script answers the calls of the webhook with this name, so that a test needs no server and no certificate. A webhook
+    /// configuration still says which requests it gets. A conversion webhook has the name of its CustomResourceDefinition.
+    #[must_use]
+    pub fn webhook(mut self, name: impl Into<String>, script: crate::WebhookScript) -> Self {
+        self.webhooks.insert(name.into(), script);
+        self
+    }
+
     /// Keeps the state in this directory, which is made when it is not there; without it the cluster is in memory.
     #[must_use]
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
@@ -224,6 +235,19 @@ impl ClusterBuilder {
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
+        self
+    }
+
+    /// Installs a CustomResourceDefinition, which is established when [`Self::start`] returns.
+    ///
+    /// Takes a typed definition such as kube's `Widget::crd()`, a JSON value, or a string of YAML with one or more definitions.
+    #[must_use]
+    pub fn crd(mut self, definition: impl serde::Serialize) -> Self {
+        self.definitions.push(match serde_json::to_value(definition) {
+            Ok(serde_json::Value::String(yaml)) => Ok(yaml),
+            Ok(value) => Ok(value.to_string()),
+            Err(error) => Err(format!("a CustomResourceDefinition is no JSON: {error}")),
+        });
         self
     }
 
@@ -339,9 +363,18 @@ impl ClusterBuilder {
     /// # Errors
     ///
     /// When the address is taken, the directory cannot be used or is in use, what it holds is damaged or newer, or the
-    /// runtime cannot be started.
-    pub async fn start(self) -> Result<Cluster, Error> {
-        start::start(self).await
+    /// runtime cannot be started. Also when the API server refuses a definition of [`Self::crd`].
+    pub async fn start(mut self) -> Result<Cluster, Error> {
+        let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
+        let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
+        let cluster = start::start(self).await?;
+        for manifest in manifests {
+            if let Err(error) = cluster.apply(&manifest).await {
+                cluster.shutdown().await;
+                return Err(error);
+            }
+        }
+        Ok(cluster)
     }
 
     /// How many members the process has.

@@ -5,22 +5,57 @@ use serde_json::Value;
 
 use super::descriptions;
 use super::value::{entries, items, text};
-use crate::strategy::{Column, Row};
+use crate::rules::{Cell, Column, Row, Text};
 
 /// The first column of every kind but events.
 pub(crate) const NAME: Column =
-    Column { name: "Name", kind: "string", format: "name", description: descriptions::NAME, priority: 0 };
+    formatted("Name", "string", "name", descriptions::NAME).showing(Cell::Field("metadata.name"));
 /// The time since the object was created.
-pub(crate) const AGE: Column = column("Age", "string", descriptions::AGE);
+pub(crate) const AGE: Column = column("Age", "string", descriptions::AGE).showing(Cell::Computed(age));
+/// The time at which the object was created.
+pub(crate) const CREATED_AT: Column =
+    column("Created At", "date", descriptions::AGE).showing(Cell::Field("metadata.creationTimestamp"));
+
+/// The names of the containers in `spec.template`.
+pub(crate) const CONTAINERS: Column = wide("Containers", "Names of each container in the template.")
+    .showing(Cell::Computed(|object, _| joined(&object["spec"]["template"]["spec"], "containers", "name").into()));
+/// Their images.
+pub(crate) const IMAGES: Column = wide("Images", "Images referenced by each container in the template.")
+    .showing(Cell::Computed(|object, _| joined(&object["spec"]["template"]["spec"], "containers", "image").into()));
+/// `spec.selector` in its query form.
+pub(crate) const SELECTOR: Cell =
+    Cell::Computed(|object, _| or(&selector(&object["spec"]["selector"]), "<none>").into());
+
+/// A column with a format.
+pub(crate) const fn formatted(
+    name: &'static str,
+    kind: &'static str,
+    format: &'static str,
+    about: &'static str,
+) -> Column {
+    Column {
+        name: Text::Borrowed(name),
+        kind: Text::Borrowed(kind),
+        format: Text::Borrowed(format),
+        description: Text::Borrowed(about),
+        priority: 0,
+        cell: Cell::Row,
+    }
+}
 
 /// A column that is always shown.
 pub(crate) const fn column(name: &'static str, kind: &'static str, description: &'static str) -> Column {
-    Column { name, kind, format: "", description, priority: 0 }
+    formatted(name, kind, "", description)
+}
+
+/// A column of type `string` that is always shown.
+pub(crate) const fn text_column(name: &'static str, description: &'static str, cell: Cell) -> Column {
+    column(name, "string", description).showing(cell)
 }
 
 /// A column that `-o wide` shows.
 pub(crate) const fn wide(name: &'static str, description: &'static str) -> Column {
-    Column { name, kind: "string", format: "", description, priority: 1 }
+    column(name, "string", description).wide()
 }
 
 /// A row of cells.
@@ -58,12 +93,10 @@ pub(crate) fn or<'a>(text: &'a str, none: &'a str) -> &'a str {
     if text.is_empty() { none } else { text }
 }
 
-/// The names and the images of a pod spec's containers.
-pub(crate) fn containers(pod_spec: &Value) -> [Value; 2] {
-    ["name", "image"].map(|field| {
-        let cells: Vec<&str> = items(pod_spec, "containers").iter().map(|c| text(c, field)).collect();
-        cells.join(",").into()
-    })
+/// One field of each item of a list, parted by commas; the items themselves where `field` is empty.
+pub(crate) fn joined(value: &Value, list: &str, field: &str) -> String {
+    let cells = items(value, list).iter().map(|item| item.as_str().unwrap_or_else(|| text(item, field)));
+    cells.collect::<Vec<_>>().join(",")
 }
 
 /// A `metav1.LabelSelector` in its query form.

@@ -97,6 +97,11 @@ impl Causes {
         self.push("FieldValueInvalid", format!("Invalid value: {}", value.into()), path, why.as_ref());
     }
 
+    /// `Invalid value: <why>`, where the value would say nothing.
+    pub fn invalid_without_value(&mut self, path: &FieldPath, why: &str) {
+        self.push("FieldValueInvalid", "Invalid value".into(), path, why);
+    }
+
     /// One `Invalid value` for each of the texts that a rule gave.
     pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, why: Vec<String>) {
         let value = value.into();
@@ -171,6 +176,11 @@ impl Causes {
         } else if !supported.contains(&value) {
             self.not_supported(path, value, supported);
         }
+    }
+
+    /// Adds a cause that is worded already.
+    pub fn add(&mut self, cause: Cause) {
+        self.0.push(cause);
     }
 
     /// Adds what another check found.

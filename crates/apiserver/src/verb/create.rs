@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 
 use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
-use crate::strategy::Strategy;
+use crate::rules::Rules;
 use crate::validation::meta;
-use crate::{decode, error, external_ips, managed_fields, pod_security};
+use crate::{admission, decode, error, external_ips, managed_fields, pod_security};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
@@ -60,13 +60,16 @@ pub(crate) fn propose(
     crate::bounds::admit(context, &value, None)?;
     let namespace_key = check_namespace_is_there(context, &value)?;
     let stated_version = states_version(&value);
-    let generated_name = fill_metadata(context, &mut value);
+    let mut generated_name = fill_metadata(context, &mut value);
     context.strategy.default(&mut value);
     managed_fields::track(context, &mut value, None, options, change);
+    if admission::mutates(context) {
+        generated_name = mutate(context, &mut value, generated_name)?;
+    }
     let strategy = context.strategy;
     strategy.prepare_create(&mut context.for_strategy(), &mut value)?;
     let name = value["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let mut causes = meta::check_new(&value, scope(context), strategy.name_rule(), strategy.finalizers());
+    let mut causes = meta::check_new(&value, scope(context), strategy.name_rule, strategy.finalizers);
     causes.extend(strategy.validate(&value, None, ""));
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, &name, causes));
@@ -74,6 +77,7 @@ pub(crate) fn propose(
     context.warnings.extend(strategy.warnings(&value, None, ""));
     pod_security::admit(context, &value, None)?;
     external_ips::admit(context, &value, None)?;
+    admission::validate(context, &value, None)?;
     if stated_version {
         return Err(Status::failure(500, None, "resourceVersion should not be set on objects to be created"));
     }
@@ -82,6 +86,7 @@ pub(crate) fn propose(
         return Err(Status::already_exists(&context.resource.published(), &name));
     }
     let mut settlements: Vec<Settlement> = namespace_key.map(Settlement::NotTerminating).into_iter().collect();
+    settlements.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
     settlements.extend(strategy.settlements(&mut context.for_strategy(), &value, None, 0));
     let preconditions = vec![Precondition::Absent(key.clone())];
     let transaction = Transaction { preconditions, settlements, ..put(strategy, &key, value)? };
@@ -92,6 +97,21 @@ pub(crate) fn propose(
     }
     let finish = Finish::Written { code: 201, write: 0, shape: Shape::Object };
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name })))
+}
+
+/// Runs mutating admission, which sees the object before the server names and stamps it. Returns whether the name is generated.
+fn mutate(context: &mut Context<'_>, value: &mut Value, generated_name: bool) -> Result<bool, Status> {
+    for field in ["uid", "creationTimestamp", "generation"].into_iter().chain(generated_name.then_some("name")) {
+        metadata_of(value).remove(field);
+    }
+    admission::mutate(context, value, None)?;
+    check_namespace(context, value)?;
+    if !context.path.name.is_empty() {
+        check_name(context, value)?;
+    }
+    let generated_name = fill_metadata(context, value);
+    context.strategy.default(value);
+    Ok(generated_name)
 }
 
 /// The object that a transaction would store: with the addresses and ports that it would be given.
@@ -112,7 +132,7 @@ pub(crate) fn states_version(value: &Value) -> bool {
 /// # Errors
 ///
 /// 400 where the value nests deeper than readers can follow, 413 where its JSON is larger than a client could send back.
-pub(crate) fn put(strategy: &dyn Strategy, key: &ObjectKey, value: Value) -> Result<Transaction, Status> {
+pub(crate) fn put(strategy: &Rules, key: &ObjectKey, value: Value) -> Result<Transaction, Status> {
     check_storable(&value)?;
     let attributes = strategy.attributes(&value);
     let object = Object::new(key.clone(), Revision::default(), value, attributes);

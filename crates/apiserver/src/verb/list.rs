@@ -49,7 +49,7 @@ pub(crate) enum Unread {
 }
 
 /// Reads a page.
-pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page, Unread> {
+pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<Page, Unread> {
     let namespace = Some(context.path.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let token = Token::decode(&options.continue_token, namespace).map_err(Unread::Refused)?;
     let earlier = view_of(context, options, token.as_ref())?;
@@ -58,11 +58,19 @@ pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page,
     let limit = if options.limit == 0 { usize::MAX } else { options.limit };
     let mut objects: Vec<Arc<Object>> = Vec::new();
     let mut more = false;
-    let leases = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
+    let mut made_up = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
+    made_up.extend(crate::aggregator::local::entries(context));
+    let mut presented: Vec<Arc<Object>>;
     let mut found = candidates(context, options, view, namespace, after);
-    if !leases.is_empty() {
+    // A field selector sees a custom object as the client does: converted, and with the current defaults.
+    if context.custom.is_some() && options.fields.requirements.iter().any(|one| !one.field.starts_with("metadata.")) {
+        presented = found.filter(|object| options.labels.matches(&object.metadata().labels)).cloned().collect();
+        context.present(&mut presented).map_err(Unread::Refused)?;
+        found = Box::new(presented.iter());
+    }
+    if !made_up.is_empty() {
         let behind = |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
-        let mut all: Vec<_> = found.chain(leases.iter().filter(|lease| behind(lease.key()))).collect();
+        let mut all: Vec<_> = found.chain(made_up.iter().filter(|object| behind(object.key()))).collect();
         all.sort_by(|a, b| a.key().cmp(b.key()));
         found = Box::new(all.into_iter());
     }
@@ -76,13 +84,14 @@ pub(crate) fn read(context: &Context<'_>, options: &ListOptions) -> Result<Page,
         }
         objects.push(object.clone());
     }
+    context.present(&mut objects).map_err(Unread::Refused)?;
     let mut meta = ListMeta { revision: view.revision(), ..ListMeta::default() };
     if more && let Some(last) = objects.last() {
         let (last_namespace, last_name) = (&*last.key().namespace, &*last.key().name);
         meta.continue_token = Token::encode(view.revision(), namespace, last_namespace, last_name);
         if !options.selects() {
             let (resource, last) = (&context.resource.group_resource, (last_namespace, last_name));
-            let made_up = leases.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
+            let made_up = made_up.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
             meta.remaining = view.list_after(resource, namespace, last).count() + made_up.count();
         }
     }

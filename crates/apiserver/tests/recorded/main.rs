@@ -2,17 +2,22 @@
 //!
 //! `recording` and `kinds` compare answers with what real kube-apiservers answered; the other modules test what no recording shows.
 
+mod aggregator;
 mod behaviour;
 mod bounds;
+mod custom;
 mod external_ips;
 mod harness;
 mod hostile;
+mod jobs;
 mod kinds;
 mod masking;
 mod metrics;
 mod pod_security;
 mod recording;
+mod signing_requests;
 mod subresources;
 mod tokens;
 mod watches;
+mod webhooks;
 mod writes;

@@ -51,6 +51,19 @@ const QUALIFIED: &str = "must consist of alphanumeric characters, '-', '_' or '.
     and must start and end with an alphanumeric character";
 const QUALIFIED_PATTERN: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
 
+/// A subdomain, a slash and a path: the name of a controller.
+pub fn domain_prefixed_path(value: &str) -> Vec<String> {
+    match value.split_once('/') {
+        Some((domain, path)) if dns_subdomain(domain).is_empty() && !path.is_empty() => Vec::new(),
+        _ => vec![r#"must be a domain-prefixed path (such as "acme.io/foo")"#.to_owned()],
+    }
+}
+
+/// The name of a storage or device driver: a subdomain in any case.
+pub fn driver_name(value: &str) -> Vec<String> {
+    dns_subdomain(&value.to_lowercase())
+}
+
 /// A lower-case RFC 1123 subdomain.
 pub fn dns_subdomain(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 253, "characters");
@@ -173,7 +186,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     } else {
         wrong.extend(too_long(name, 63, "bytes").into_iter().map(|text| format!("name part {text}")));
     }
-    if !coracle_api::selector::is_label_text(name) {
+    if !crate::selector::is_label_text(name) {
         wrong.push(format!("name part {}", pattern(QUALIFIED, QUALIFIED_PATTERN, &examples)));
     }
     wrong
@@ -182,7 +195,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
 /// The value of a label.
 pub fn label_value(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 63, "bytes");
-    if !value.is_empty() && !coracle_api::selector::is_label_text(value) {
+    if !value.is_empty() && !crate::selector::is_label_text(value) {
         wrong.push(pattern(
             &format!("a valid label must be an empty string or consist of {}", &QUALIFIED["must consist of ".len()..]),
             &format!("({QUALIFIED_PATTERN})?"),
@@ -251,7 +264,7 @@ pub fn port_number(value: i64) -> Vec<String> {
 }
 
 fn is_label(text: &str) -> bool {
-    coracle_api::selector::is_dns_label(text)
+    crate::selector::is_dns_label(text)
 }
 
 /// DNS names, config keys and port names count "characters", labels "bytes"; both count bytes.
