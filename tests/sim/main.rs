@@ -14,6 +14,7 @@ mod members_swarm;
 mod mutations;
 mod nodes;
 mod placement;
+mod policies;
 mod rollouts;
 mod scale;
 mod swarm;

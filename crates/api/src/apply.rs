@@ -12,6 +12,7 @@ mod field_set;
 mod last_applied;
 mod managed_fields;
 mod merge;
+mod mutation;
 mod path;
 mod prune;
 mod typed;
@@ -27,6 +28,7 @@ use self::typed::{Spec, field_set};
 pub use check::Misfit;
 pub use field_set::FieldSet;
 pub use managed_fields::{Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_update};
+pub use mutation::mutate;
 pub use path::{PathElement, Scalar};
 pub use typed::to_field_set;
 

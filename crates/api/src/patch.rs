@@ -11,7 +11,7 @@ mod strategic;
 use serde_json::Value;
 
 pub use go_print::go_print;
-pub use json::{COPIED_BYTES_MAX, OPERATIONS_MAX, json_patch};
+pub use json::{COPIED_BYTES_MAX, OPERATIONS_MAX, json_patch, json_patch_traced};
 pub use merge::merge_patch;
 pub use strategic::strategic_merge;
 

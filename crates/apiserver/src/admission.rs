@@ -7,6 +7,7 @@ pub(crate) mod attributes;
 pub(crate) mod conditions;
 mod connect;
 pub(crate) mod matching;
+pub(crate) mod policies;
 mod reinvocation;
 pub(crate) mod webhooks;
 
@@ -34,13 +35,24 @@ type Mutator = fn(&mut Context<'_>, &mut Attributes, &mut Reinvocation) -> Resul
 type Validator = fn(&mut Context<'_>, &Attributes) -> Result<(), Status>;
 
 /// The mutating chain, policies before webhooks. A link runs only while its resource has objects.
-const MUTATORS: &[(GroupResource, Mutator)] = &[(resources::MUTATING_WEBHOOK_CONFIGURATIONS, webhooks::mutate)];
+const MUTATORS: &[(GroupResource, Mutator)] = &[
+    (resources::MUTATING_ADMISSION_POLICY_BINDINGS, policies::mutate),
+    (resources::MUTATING_WEBHOOK_CONFIGURATIONS, webhooks::mutate),
+];
 
 /// The validating chain, policies before webhooks. A link runs only while its resource has objects.
-const VALIDATORS: &[(GroupResource, Validator)] = &[(resources::VALIDATING_WEBHOOK_CONFIGURATIONS, webhooks::validate)];
+const VALIDATORS: &[(GroupResource, Validator)] = &[
+    (resources::VALIDATING_ADMISSION_POLICY_BINDINGS, policies::validate),
+    (resources::VALIDATING_WEBHOOK_CONFIGURATIONS, webhooks::validate),
+];
 
+/// Whether a link has objects and may see the request. Policies see the configurations of webhooks; webhooks do not.
 fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
-    context.view.count(resource, None) > 0
+    context.view.count(resource, None) > 0 && !(context.path.group == GROUP && is_of_webhooks(&resource.resource))
+}
+
+fn is_of_webhooks(plural: &str) -> bool {
+    plural.ends_with("webhookconfigurations")
 }
 
 /// Whether the request passes by all links. An administrator can always mend or delete a broken configuration,
@@ -48,7 +60,7 @@ fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
 fn is_exempt(context: &Context<'_>) -> bool {
     let user = &context.request.user;
     let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && may_do_everything(user);
-    is_own || context.path.group == GROUP
+    is_own || (context.path.group == GROUP && !is_of_webhooks(&context.path.resource))
 }
 
 /// Whether any link may change the objects of this request.

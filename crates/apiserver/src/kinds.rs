@@ -4,6 +4,7 @@
 //! nothing here reads a request's path or answers one.
 
 mod addresses;
+mod admission_policy;
 mod api_service;
 mod config_map;
 mod controller_revision;
@@ -76,6 +77,14 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("apps", "deployments") => once!(deployment::rules()),
         ("apps", "replicasets") => once!(replica_set::rules()),
         ("autoscaling", "scales") => once!(scale::rules()),
+        ("admissionregistration.k8s.io", "mutatingadmissionpolicies") => once!(admission_policy::mutating()),
+        ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings") => {
+            once!(admission_policy::mutating_binding())
+        }
+        ("admissionregistration.k8s.io", "validatingadmissionpolicies") => once!(admission_policy::validating()),
+        ("admissionregistration.k8s.io", "validatingadmissionpolicybindings") => {
+            once!(admission_policy::validating_binding())
+        }
         ("admissionregistration.k8s.io", "mutatingwebhookconfigurations") => once!(webhook_configuration::mutating()),
         ("admissionregistration.k8s.io", "validatingwebhookconfigurations") => {
             once!(webhook_configuration::validating())

@@ -130,6 +130,7 @@ impl<'a> Activation<'a> {
                 let found = position(m, &mut items.iter().map(|item| self.run(item, scope)), self.run(wanted, scope)?);
                 found.map(|found| Val::Bool(found.is_some()))
             }
+            Node::Bind(parts) => self.run(&parts[1], &scope.with(self.run(&parts[0], scope)?)),
             Node::List(list) => self.list(list, scope),
             Node::Map(map) => self.map(map, scope),
             Node::Macro(comprehension) => self.comprehend(comprehension, self.run(&comprehension.range, scope)?, scope),

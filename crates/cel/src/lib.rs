@@ -47,6 +47,7 @@ pub struct Env {
     /// The fields of `variables`; `None` where that name is undeclared.
     composed: Option<Composed>,
     has_initialisers: bool,
+    has_bind: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -92,6 +93,12 @@ impl Env {
     #[must_use]
     pub fn with_initialisers(self) -> Self {
         Self { has_initialisers: true, ..self }
+    }
+
+    /// Allows `cel.bind(name, value, expression)`, for the selectors of devices.
+    #[must_use]
+    pub fn with_bind(self) -> Self {
+        Self { has_bind: true, ..self }
     }
 
     /// Declares `variables`, without a field until [`Env::compose`] adds one.

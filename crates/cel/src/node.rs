@@ -48,6 +48,8 @@ pub(crate) enum Node {
     List(Box<Aggregate>),
     /// A map or an object.
     Map(Box<Aggregate>),
+    /// `cel.bind`: the value of a variable, and the expression that sees it.
+    Bind(Box<[Node; 2]>),
     Macro(Box<Comprehension>),
 }
 

@@ -201,6 +201,13 @@ fn a_variable_runs_once_and_a_long_chain_of_variables_fails() {
 }
 
 #[test]
+fn bind_names_a_value_only_where_the_environment_allows_it() {
+    let source = "[1].map(x, cel.bind(y, x + 1, [x, y]))";
+    assert_eq!(Env::new().with_bind().compile(source).unwrap().eval(&[], &mut 99), Ok(json!([[1, 2]])));
+    assert!(Env::new().compile(source).is_err());
+}
+
+#[test]
 fn no_beginning_of_an_expression_panics() {
     for line in LANGUAGE.lines().chain(LIBRARIES.lines()) {
         for (end, _) in line.char_indices().step_by(3) {

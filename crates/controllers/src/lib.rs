@@ -24,6 +24,7 @@ mod job;
 mod namespace;
 mod node_lifecycle;
 mod pod_garbage_collector;
+mod policy_status;
 mod replica_set;
 mod service;
 mod service_account;
@@ -51,6 +52,7 @@ pub use manager::{Manager, Work, WorkId};
 pub use namespace::NamespaceController;
 pub use node_lifecycle::NodeLifecycleController;
 pub use pod_garbage_collector::PodGarbageCollector;
+pub use policy_status::PolicyStatusController;
 pub use replica_set::ReplicaSetController;
 pub use service_account::{RootCaPublisher, ServiceAccountController};
 pub use service_load_balancer::ServiceLoadBalancerController;
@@ -69,6 +71,7 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(ServiceLoadBalancerController),
         Box::new(RootCaPublisher::new(root_ca)),
         Box::new(ClusterRoleAggregationController),
+        Box::new(PolicyStatusController),
         Box::new(NodeLifecycleController::default()),
         Box::new(TaintEvictionController::default()),
         Box::new(PodGarbageCollector::default()),

@@ -1,4 +1,4 @@
-//! Texts of users: YAML, selectors, quantities, JSON of a kind.
+//! Texts of users: YAML, selectors, quantities, CEL, JSON of a kind.
 
 use std::sync::OnceLock;
 
@@ -24,6 +24,9 @@ pub fn run(bytes: &[u8]) {
     let _ = FieldSelector::parse(text);
     let _ = LabelSelector::parse(text);
     let _ = coracle_api::GroupVersion::parse(text);
+    if let Ok(program) = coracle_cel::Env::new().compile(text) {
+        let _ = program.eval(&[], &mut { coracle_cel::BUDGET });
+    }
     if let Ok(canonical) = Quantity::canonical(text) {
         assert_eq!(Quantity::canonical(&canonical).as_ref(), Ok(&canonical));
     }
@@ -37,6 +40,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "a: &x [1, 2.5, ~, yes, 0x1f, 0o17]\nb: *x\n---\n- |\n  text\n- >-\n  folded\n",
         "app in (web, api),tier!=db,!canary,x=y",
         "metadata.name=a,spec.nodeName!=b",
+        "['a,b'.split(',')].all(i, x, {'k': x}.?k[i].orValue('%d'.format([i])).matches('^[a-z]{1,2}$'))",
         "1.5Gi",
         "-100e3",
     ];

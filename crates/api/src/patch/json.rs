@@ -24,24 +24,29 @@ const SHIFTED_MAX: usize = 64 << 20;
 /// [`PatchError::Malformed`] where the patch is no list of operations, [`PatchError::TooManyOperations`], and
 /// [`PatchError::Rejected`] where an operation fails or goes beyond a bound.
 pub fn json_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
+    json_patch_traced(value, patch).map_err(|(error, _)| error)
+}
+
+/// Like [`json_patch`]. An error comes with the operation that failed, if a well-formed one did.
+pub fn json_patch_traced<'p>(value: &Value, patch: &'p Value) -> Result<Value, (PatchError, Option<&'p Value>)> {
     let operations = match patch {
         Value::Array(operations) => operations.as_slice(),
         Value::Null => &[],
-        other => return Err(unexpected(other, "[]handlers.jsonPatchOp")),
+        other => return Err((unexpected(other, "[]handlers.jsonPatchOp"), None)),
     };
     if operations.len() > OPERATIONS_MAX {
-        return Err(PatchError::TooManyOperations { operations: operations.len() });
+        return Err((PatchError::TooManyOperations { operations: operations.len() }, None));
     }
     if let Some(other) = operations.iter().find(|operation| !operation.is_object()) {
-        return Err(unexpected(other, "handlers.jsonPatchOp"));
+        return Err((unexpected(other, "handlers.jsonPatchOp"), None));
     }
     let mut patched = value.clone();
     let mut budget = Budget { copied: COPIED_BYTES_MAX, shifted: SHIFTED_MAX };
-    for operation in operations {
-        let operation = PatchOperation::deserialize(operation).map_err(|_| PatchError::Rejected)?;
+    for given in operations {
+        let operation = PatchOperation::deserialize(given).map_err(|_| (PatchError::Rejected, None))?;
         if let Some(operation) = as_kubernetes(&patched, operation) {
-            budget.take(&patched, &operation).ok_or(PatchError::Rejected)?;
-            patch_unsafe(&mut patched, &[operation]).map_err(|_| PatchError::Rejected)?;
+            budget.take(&patched, &operation).ok_or((PatchError::Rejected, Some(given)))?;
+            patch_unsafe(&mut patched, &[operation]).map_err(|_| (PatchError::Rejected, Some(given)))?;
         }
     }
     Ok(patched)

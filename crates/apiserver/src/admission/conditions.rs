@@ -66,9 +66,14 @@ impl Conditions {
     ///
     /// The errors of the expressions as one text. The failure policy says what follows.
     pub(crate) fn hold(&self, variables: &Admission<'_>) -> Result<bool, String> {
-        let (inputs, mut budget, mut errors) = (variables.inputs(), MATCH_CONDITIONS_BUDGET, Vec::new());
+        self.hold_within(variables, &mut { MATCH_CONDITIONS_BUDGET })
+    }
+
+    /// The same, and subtracts the cost from `budget`.
+    pub(crate) fn hold_within(&self, variables: &Admission<'_>, budget: &mut u64) -> Result<bool, String> {
+        let (inputs, mut errors) = (variables.inputs(), Vec::new());
         for (source, program) in &self.0 {
-            match program.as_ref().map(|program| program.eval(&inputs, &mut budget)) {
+            match program.as_ref().map(|program| program.eval(&inputs, budget)) {
                 Ok(Ok(Value::Bool(false))) => return Ok(false),
                 Ok(Ok(_)) => {}
                 Ok(Err(error @ coracle_cel::Error::OutOfBudget)) => return Err(error.to_string()),

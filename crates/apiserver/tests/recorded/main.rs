@@ -13,6 +13,7 @@ mod kinds;
 mod masking;
 mod metrics;
 mod pod_security;
+mod policies;
 mod recording;
 mod signing_requests;
 mod subresources;

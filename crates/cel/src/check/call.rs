@@ -44,6 +44,12 @@ impl<'e> Checker<'e> {
         }
         if let Form::Identifier(namespace) = expr.operands[0].form {
             let qualified = format!("{namespace}.{name}");
+            if qualified == "cel.bind"
+                && self.env.has_bind
+                && let [_, Expr { form: Form::Identifier(name), .. }, value, body] = &expr.operands[..]
+            {
+                return self.local(name, value, body);
+            }
             if namespace == "format"
                 && expr.operands.len() == 1
                 && let Some(name) = library::formats::named(name)

@@ -46,6 +46,16 @@ impl<'e> Checker<'e> {
         Checked { node: Node::Macro(Box::new(comprehension)), of, estimate }
     }
 
+    /// `cel.bind(name, value, body)`.
+    pub(super) fn local(&mut self, name: &'e str, value: &'e Expr<'e>, body: &'e Expr<'e>) -> Checked<'e> {
+        let value = self.check(value);
+        self.locals.push((name, value.of, value.estimate.place));
+        let mut body = self.check(body);
+        self.locals.pop();
+        body.estimate.cost = body.estimate.cost.saturating_add(value.estimate.cost);
+        Checked { node: Node::Bind(Box::new([value.node, body.node])), ..body }
+    }
+
     /// Declares two variables, the outer one without a name if the macro has only one. Returns the type of the range's keys.
     fn bind(&mut self, kind: Macro, exprs: &'e [Expr<'e>], range: &Checked<'e>, at: usize) -> Type {
         let is_for_optional = matches!(kind, Macro::OptMap | Macro::OptFlatMap);

@@ -1,0 +1,49 @@
+//! The apply configuration of a MutatingAdmissionPolicy: the merge of apply, without managers and without removal.
+
+use serde_json::Value;
+
+use super::typed::{Parts, Spec};
+use super::{check, merge, misfit_message};
+use crate::schema::{Schema, Shape, TypeId};
+
+/// The object that a policy's configuration makes of `live`.
+///
+/// # Errors
+///
+/// Kubernetes' text where the configuration does not fit the schema, or sets an atomic list, map or struct. The merge would
+/// replace such a value as a whole, and drop the client's part of it.
+pub fn mutate(schema: &Schema, type_id: TypeId, live: &Value, config: &Value) -> Result<Value, String> {
+    let shape = Shape::Object(type_id);
+    let spec = Spec::of_type(&shape);
+    let misfits = check::check(schema, spec, config);
+    if !misfits.is_empty() {
+        return Err(format!("failed to convert patch object to typed object: {}", misfit_message(&misfits)));
+    }
+    let mut atomic = Vec::new();
+    find_atomic(schema, spec, config, "", &mut atomic);
+    if !atomic.is_empty() {
+        return Err(format!(
+            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
+            atomic.join(", ")
+        ));
+    }
+    Ok(merge::merge(schema, spec, Some(live), config))
+}
+
+/// Like Kubernetes, this search follows declared fields and items, and not the entries of a map.
+fn find_atomic(schema: &Schema, spec: Spec<'_>, value: &Value, path: &str, found: &mut Vec<String>) {
+    match (spec.parts(schema, value), value) {
+        (Parts::Leaf, Value::Object(_) | Value::Array(_)) => found.push(path.to_owned()),
+        (Parts::Items(_, spec), Value::Array(items)) => {
+            for (index, item) in items.iter().enumerate() {
+                find_atomic(schema, spec, item, &format!("{path}[{index}]"), found);
+            }
+        }
+        (parts, Value::Object(map)) => {
+            for (name, value) in map.iter().filter(|(name, _)| parts.child(name).field.is_some()) {
+                find_atomic(schema, parts.child(name).spec, value, &format!("{path}.{name}"), found);
+            }
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,232 @@
+//! Admission policies: the compiled form of policies and bindings, and which of them a request meets with which parameter.
+//!
+//! Policies run in the order of their names, then of their bindings' names. A policy applies from the write of its binding on.
+
+mod mutating;
+pub(crate) mod params;
+pub(crate) mod type_checking;
+mod validating;
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use coracle_api::resources::NAMESPACES;
+use coracle_api::{GroupResource, Object, ObjectKey, Resource, Status};
+use coracle_cel::{
+    Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program, Type, Variable,
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+pub(super) use self::mutating::mutate;
+pub(super) use self::validating::validate;
+use super::Attributes;
+use super::attributes::Versioned;
+use super::conditions::Conditions;
+use super::matching::Matcher;
+use crate::context::Context;
+use crate::kinds::value::{items, text};
+
+/// The cost of all policies in one pass at most. Kubernetes has a budget for each binding and parameter, and a timeout for the sum.
+const PASS_COST_MAX: u64 = 10 * BUDGET;
+/// The cost of one invocation or mutation beside its expressions, so that a pass has at most 10,000 of them.
+const INVOCATION_COST: u64 = PASS_COST_MAX / 10_000;
+
+/// A policy of either kind. The view's cache keeps it.
+#[derive(Debug, Deserialize)]
+#[serde(from = "Value")]
+struct Policy {
+    matcher: Matcher,
+    /// `spec.paramKind`, or null.
+    param_kind: Value,
+    /// `failurePolicy: Ignore`.
+    ignores_failures: bool,
+    /// `reinvocationPolicy: IfNeeded`.
+    is_reinvocable: bool,
+    conditions: Conditions,
+    variables: Vec<Variable>,
+    validations: Vec<validating::Validation>,
+    /// The keys and the values of `spec.auditAnnotations`.
+    annotations: Vec<(String, Expression)>,
+    mutations: Vec<mutating::Mutation>,
+}
+
+/// The variables of a policy's match conditions. Its other expressions also have `variables`.
+pub(crate) fn env_of(spec: &Value) -> Env {
+    if spec["paramKind"].is_null() { Env::admission() } else { Env::admission().variable("params", Type::DYN) }
+}
+
+fn compose(env: &mut Env, spec: &Value) -> Vec<Variable> {
+    items(spec, "variables")
+        .iter()
+        .map(|variable| env.compose(text(variable, "name"), text(variable, "expression")))
+        .collect()
+}
+
+impl From<Value> for Policy {
+    fn from(object: Value) -> Self {
+        let spec = &object["spec"];
+        let mut env = env_of(spec);
+        let conditions = Conditions::compile(&env, &spec["matchConditions"]);
+        // Validation has decided which expressions may use initialisers.
+        env = env.with_initialisers();
+        let variables = compose(&mut env, spec);
+        let annotation = |one| (text(one, "key").to_owned(), Expression::new(&env, text(one, "valueExpression")));
+        Self {
+            matcher: Matcher::of_match_resources(&spec["matchConstraints"]),
+            param_kind: spec["paramKind"].clone(),
+            ignores_failures: spec["failurePolicy"] == "Ignore",
+            is_reinvocable: spec["reinvocationPolicy"] == "IfNeeded",
+            conditions,
+            variables,
+            validations: items(spec, "validations").iter().map(|one| validating::Validation::new(&env, one)).collect(),
+            annotations: items(spec, "auditAnnotations").iter().map(annotation).collect(),
+            mutations: items(spec, "mutations").iter().map(|one| mutating::Mutation::new(&env, one)).collect(),
+        }
+    }
+}
+
+/// A binding of either kind.
+#[derive(Debug, Deserialize)]
+#[serde(from = "Value")]
+struct Binding {
+    name: String,
+    policy: String,
+    matcher: Matcher,
+    /// `spec.paramRef`, or null.
+    param_ref: Value,
+    /// `spec.validationActions`.
+    actions: Vec<Value>,
+}
+
+impl From<Value> for Binding {
+    fn from(object: Value) -> Self {
+        let spec = &object["spec"];
+        Self {
+            name: text(&object["metadata"], "name").to_owned(),
+            policy: text(spec, "policyName").to_owned(),
+            matcher: Matcher::of_match_resources(&spec["matchResources"]),
+            param_ref: spec["paramRef"].clone(),
+            actions: items(spec, "validationActions").to_vec(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Expression {
+    source: String,
+    program: Result<Program, CompileError>,
+}
+
+impl Expression {
+    fn new(env: &Env, source: &str) -> Self {
+        Self { source: source.to_owned(), program: env.compile(source.trim()) }
+    }
+
+    fn eval<'a>(&'a self, activation: &Activation<'a>, budget: &mut u64) -> Result<Value, String> {
+        let program = self.program.as_ref().map_err(|error| format!("compilation error: {error}"))?;
+        let result = if *budget == 0 { Err(Error::OutOfBudget) } else { activation.eval(program, budget) };
+        result.map_err(|error| match error {
+            Error::OutOfBudget => error.to_string(),
+            _ => format!("expression '{}' resulted in error: {error}", self.source),
+        })
+    }
+}
+
+/// A binding that matches the request, with its policy.
+struct Match<'a> {
+    policy: Arc<Policy>,
+    binding: Arc<Binding>,
+    /// The version in which the policy sees the request.
+    resource: &'a Resource,
+    /// The policy runs once for each entry. `None` is a run without a parameter.
+    params: Result<Vec<Option<Arc<Object>>>, Misconfigured>,
+}
+
+/// The reason why a policy cannot run.
+enum Misconfigured {
+    Policy(String),
+    Binding(String),
+}
+
+/// One run of all mutating or all validating policies over a request.
+struct Pass<'a> {
+    /// Without the misconfigured policies that ignore failures.
+    matches: Vec<Match<'a>>,
+    namespace: Option<Arc<Value>>,
+    cost: Cell<u64>,
+}
+
+impl<'a> Pass<'a> {
+    fn new(
+        context: &Context<'a>,
+        attributes: &Attributes,
+        policies: &GroupResource,
+        bindings: &GroupResource,
+    ) -> Result<Self, Status> {
+        let view = context.view;
+        let mut pass = Self { matches: Vec::new(), namespace: None, cost: Cell::new(0) };
+        for binding in view.list(bindings, None).filter_map(|object| view.decode::<Binding>(object)) {
+            let Some(policy) = view.typed::<Policy>(&ObjectKey::new(policies.clone(), "", &binding.policy)) else {
+                continue;
+            };
+            let Some(resource) = policy.matcher.matches(context, attributes)? else { continue };
+            if binding.matcher.matches(context, attributes)?.is_none() {
+                continue;
+            }
+            let params = params::collect(context, &policy.param_kind, &binding.param_ref, &attributes.namespace);
+            pass.spend(INVOCATION_COST * params.as_ref().map_or(1, Vec::len) as u64)?;
+            if params.is_ok() || !policy.ignores_failures {
+                pass.matches.push(Match { policy, binding, resource, params });
+            }
+        }
+        pass.matches.sort_by(|a, b| a.binding.policy.cmp(&b.binding.policy));
+        if context.resource.namespaced && !pass.matches.is_empty() {
+            pass.namespace = view.typed(&ObjectKey::new(NAMESPACES, "", &attributes.namespace));
+        }
+        Ok(pass)
+    }
+
+    /// The limit refuses the request under either failure policy. Otherwise a costly object could switch later policies off.
+    fn spend(&self, cost: u64) -> Result<(), Status> {
+        self.cost.set(self.cost.get() + cost);
+        if self.cost.get() > PASS_COST_MAX {
+            return Err(Status::internal(
+                "the admission policies that match this request exceed their common cost budget",
+            ));
+        }
+        Ok(())
+    }
+
+    fn variables<'v>(
+        &'v self,
+        context: &'v Context<'_>,
+        versioned: &'v Versioned<'_>,
+        params: &'v Value,
+    ) -> Admission<'v> {
+        Admission {
+            object: &versioned.object,
+            old_object: &versioned.old_object,
+            request: &versioned.request,
+            namespace_object: self.namespace.as_deref().unwrap_or(&Value::Null),
+            params,
+            authorizer: context,
+        }
+    }
+
+    /// Whether the match conditions hold, or their error. As in Kubernetes, `namespaceObject` is null for them.
+    fn conditions_hold(&self, policy: &Policy, variables: Admission<'_>) -> Result<Result<bool, String>, Status> {
+        let mut budget = MATCH_CONDITIONS_BUDGET;
+        let hold =
+            policy.conditions.hold_within(&Admission { namespace_object: &Value::Null, ..variables }, &mut budget);
+        self.spend(MATCH_CONDITIONS_BUDGET - budget).and(Ok(hold))
+    }
+}
+
+/// 403 about the object, with the message as its only cause.
+fn denial(context: &Context<'_>, attributes: &Attributes, message: &str) -> Status {
+    let mut status = attributes.forbidden(context, message);
+    let cause = coracle_api::Cause { reason: String::new(), message: message.to_owned(), field: String::new() };
+    status.details.get_or_insert_default().causes.push(cause);
+    status
+}

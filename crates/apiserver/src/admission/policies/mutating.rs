@@ -1,0 +1,160 @@
+//! MutatingAdmissionPolicies. Each mutation sees the object as the mutation before it left it, with defaults applied.
+
+use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::resources::{MUTATING_ADMISSION_POLICIES, MUTATING_ADMISSION_POLICY_BINDINGS};
+use coracle_api::{DEPTH_MAX, Reason, Status, apply, canonical_json, is_deeper_than, patch};
+use coracle_cel::{Activation, Arena, BUDGET, Env};
+use serde_json::Value;
+
+use super::{Binding, Expression, INVOCATION_COST, Match, Misconfigured, Pass, denial, params};
+use crate::admission::{Attributes, Operation, Reinvocation};
+use crate::context::Context;
+use crate::kinds::value::text;
+
+/// The bytes of a mutated object at most, as of a request. Each mutation could double the object otherwise.
+const OBJECT_BYTES_MAX: usize = 3 << 20;
+
+#[derive(Debug)]
+pub(super) struct Mutation {
+    expression: Expression,
+    /// Otherwise the result is an apply configuration.
+    is_json_patch: bool,
+}
+
+impl Mutation {
+    pub(super) fn new(env: &Env, mutation: &Value) -> Self {
+        let is_json_patch = mutation["patchType"] == "JSONPatch";
+        let source = text(&mutation[if is_json_patch { "jsonPatch" } else { "applyConfiguration" }], "expression");
+        Self { expression: Expression::new(env, source), is_json_patch }
+    }
+}
+
+/// The link of the mutating chain.
+pub(in crate::admission) fn mutate(
+    context: &mut Context<'_>,
+    attributes: &mut Attributes,
+    reinvocation: &mut Reinvocation,
+) -> Result<(), Status> {
+    if attributes.operation == Operation::Delete {
+        return Ok(());
+    }
+    let pass = Pass::new(context, attributes, &MUTATING_ADMISSION_POLICIES, &MUTATING_ADMISSION_POLICY_BINDINGS)?;
+    for found @ Match { policy, binding, .. } in &pass.matches {
+        let params = found.params.as_ref().map_err(|problem| {
+            let message = match problem {
+                Misconfigured::Policy(why) => format!("policy {:?} denied request: {why}", binding.policy),
+                Misconfigured::Binding(why) => denied(binding, why),
+            };
+            refusal(context, attributes, message, Reason::Forbidden)
+        })?;
+        for (index, param) in params.iter().enumerate() {
+            let id = format!("binding {} {index}", binding.name);
+            if reinvocation.is_due(&id) {
+                let param = params::read(context, &policy.param_kind, param.as_ref())?;
+                if let Some(changed) = (Invocation { pass: &pass, found, param }).run(context, attributes)? {
+                    reinvocation.ran(&id, changed, policy.is_reinvocable);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn denied(binding: &Binding, why: &str) -> String {
+    format!("policy '{}' with binding '{}' denied request: {why}", binding.policy, binding.name)
+}
+
+/// The code is 403 with every reason, and the message does not name the object.
+fn refusal(context: &Context<'_>, attributes: &Attributes, message: String, reason: Reason) -> Status {
+    let mut status = denial(context, attributes, &message);
+    (status.message, status.reason) = (message, Some(reason));
+    status
+}
+
+/// A policy with one binding and one parameter.
+struct Invocation<'a> {
+    pass: &'a Pass<'a>,
+    found: &'a Match<'a>,
+    param: Value,
+}
+
+impl Invocation<'_> {
+    /// Returns whether the object changed, or `None` if the match conditions do not hold.
+    fn run(&self, context: &mut Context<'_>, attributes: &mut Attributes) -> Result<Option<bool>, Status> {
+        let Match { policy, resource, .. } = self.found;
+        let versioned = attributes.versioned(context, resource)?;
+        let hold = self.pass.conditions_hold(policy, self.pass.variables(context, &versioned, &self.param))?;
+        if self.unless_failed(context, attributes, hold)? != Some(true) {
+            return Ok(None);
+        }
+        let mut changed = false;
+        for mutation in &policy.mutations {
+            if let Some(mutated) = self.mutated(context, attributes, mutation)? {
+                changed |= attributes.replace(context, resource, &mutated)?;
+            }
+        }
+        Ok(Some(changed))
+    }
+
+    /// Applies the failure policy: an ignored error is `None`.
+    fn unless_failed<T>(
+        &self,
+        context: &Context<'_>,
+        attributes: &Attributes,
+        result: Result<T, String>,
+    ) -> Result<Option<T>, Status> {
+        match result {
+            Err(why) if !self.found.policy.ignores_failures => {
+                Err(refusal(context, attributes, denied(&self.found.binding, &why), Reason::Invalid))
+            }
+            result => Ok(result.ok()),
+        }
+    }
+
+    fn mutated(
+        &self,
+        context: &mut Context<'_>,
+        attributes: &Attributes,
+        mutation: &Mutation,
+    ) -> Result<Option<Value>, Status> {
+        let Match { policy, binding, resource, .. } = self.found;
+        let versioned = attributes.versioned(context, resource)?;
+        let (schema, type_id) = (context.schema_of(resource), attributes.type_id(context, resource).ok());
+        let (arena, inputs) = (Arena::default(), self.pass.variables(context, &versioned, &self.param).inputs());
+        let mut budget = BUDGET;
+        let change = mutation.expression.eval(&Activation::new(&arena, &inputs, &policy.variables), &mut budget);
+        let mutated = change.and_then(|change| match type_id {
+            _ if mutation.is_json_patch => json_patch(&versioned.object, &change),
+            Some(type_id) => apply::mutate(&schema, type_id, &versioned.object, &change)
+                .map_err(|why| format!("error applying patch: {why}")),
+            None => Err("the options of a connection take only a JSON patch".into()),
+        });
+        let bytes = canonical_json(mutated.as_ref().unwrap_or(&versioned.object)).len();
+        self.pass.spend(BUDGET - budget + INVOCATION_COST + bytes as u64)?;
+        let mutated = mutated.and_then(|object| {
+            let fits = bytes <= OBJECT_BYTES_MAX && !is_deeper_than(&object, DEPTH_MAX);
+            if fits { Ok(object) } else { Err("the mutated object is too large".into()) }
+        });
+        let mutated = self.unless_failed(context, attributes, mutated)?;
+        // Kubernetes decodes a patched built-in object strictly, under either failure policy.
+        if let Some((object, type_id)) =
+            mutated.as_ref().zip(type_id).filter(|_| mutation.is_json_patch && context.custom.is_none())
+        {
+            decode_value(&schema, type_id, object, Strictness::Strict)
+                .map_err(|why| Status::internal(format!("{why} (the patch of policy {:?})", binding.policy)))?;
+        }
+        Ok(mutated)
+    }
+}
+
+/// A `test` that fails leaves the whole patch out, without an error.
+fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
+    match patch::json_patch_traced(object, operations) {
+        Ok(patched) => Ok(patched),
+        Err((_, Some(operation))) if operation["op"] == "test" => Ok(object.clone()),
+        Err((_, Some(operation))) => {
+            Err(format!("JSON Patch: {} operation does not apply to path {}", text(operation, "op"), operation["path"]))
+        }
+        Err((error, None)) => Err(format!("JSON Patch: {error}")),
+    }
+}
