@@ -1,7 +1,7 @@
 //! The registry of kinds: what is served, under which names, with which verbs and which type of the schema.
 //!
 //! A registry is a value: the built-in rows, and the CustomResourceDefinitions of one view (`View::registry` in the store).
-//! The built-in kinds are the rows of `registry/builtin.tsv`: the next kind is one row and its strategy. Those of `registry/metrics.tsv` are
+//! The built-in kinds are the rows of `registry/builtin.tsv`: the next kind is one line of `served.txt` and its rules. Those of `registry/metrics.tsv` are
 //! never stored.
 
 use std::cmp::Ordering;

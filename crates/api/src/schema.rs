@@ -172,48 +172,40 @@ pub enum ProtoMember {
 /// A table of types.
 #[derive(Clone, Debug, Default)]
 pub struct Schema {
-    types: Vec<Type>,
+    slots: Vec<Slot>,
     by_name: BTreeMap<String, TypeId>,
-    /// By type: the fields that Go writes even when nothing was given for them.
-    written_when_absent: Vec<Vec<String>>,
-    nested: Vec<NestedMessage>,
-    /// By type: the protobuf numbers. Worked out when the first body in protobuf comes, because starting must be quick.
-    proto_members: OnceLock<Vec<BTreeMap<u32, ProtoMember>>>,
     /// In the table of a custom resource: the built-in table, and the types from [`Self::CUSTOM_ROOT`] on.
     custom: Option<(Arc<Self>, Vec<Type>)>,
 }
 
-/// A message that protobuf nests in a type's and JSON does not.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NestedMessage {
-    /// The type it is nested in.
-    pub parent: TypeId,
-    /// Its number there.
-    pub number: u32,
-    /// Its own numbers, and which of the parent's fields they are.
-    pub member: ProtoMember,
+/// A type and its indexes. Each is built at its first use, so a start pays only for the kinds that it writes.
+#[derive(Clone, Debug, Default)]
+struct Slot {
+    /// The type's lines of the built-in table; empty for a type that was given as a value.
+    lines: &'static str,
+    parsed: OnceLock<Type>,
+    written_when_absent: OnceLock<Vec<String>>,
+    proto_members: OnceLock<BTreeMap<u32, ProtoMember>>,
 }
 
 impl Schema {
     /// The types of the built-in kinds, read once.
     pub fn builtin() -> Arc<Self> {
         static BUILTIN: LazyLock<Arc<Schema>> = LazyLock::new(|| {
-            Arc::new(table::parse(concat!(include_str!("schema/builtin.tsv"), include_str!("schema/metrics.tsv"))))
+            Arc::new(table::index(concat!(include_str!("schema/builtin.tsv"), include_str!("schema/metrics.tsv"))))
         });
         BUILTIN.clone()
     }
 
     /// A table of these types.
     pub fn new(types: Vec<Type>) -> Self {
-        Self::with_nested(types, Vec::new())
+        let by_name = types.iter().enumerate().map(|(index, t)| (t.name.clone(), TypeId(index as u32))).collect();
+        let slots = types.into_iter().map(|t| Slot { parsed: t.into(), ..Slot::default() }).collect();
+        Self { slots, by_name, custom: None }
     }
 
-    /// A table of these types, some of which protobuf nests messages in.
-    pub fn with_nested(types: Vec<Type>, nested: Vec<NestedMessage>) -> Self {
-        let by_name = types.iter().enumerate().map(|(index, t)| (t.name.clone(), TypeId(index as u32))).collect();
-        let absent = |t: &Type| t.fields.values().filter(|f| f.written_when_absent()).map(|f| f.name.clone()).collect();
-        let written_when_absent = types.iter().map(absent).collect();
-        Self { types, by_name, written_when_absent, nested, proto_members: OnceLock::new(), custom: None }
+    fn slot(&self, id: TypeId) -> &Slot {
+        &self.base().slots[id.0 as usize]
     }
 
     fn base(&self) -> &Self {
@@ -224,7 +216,7 @@ impl Schema {
     pub fn get(&self, id: TypeId) -> &Type {
         match &self.custom {
             Some((_, types)) if id.is_custom() => &types[(id.0 - Self::CUSTOM_ROOT.0) as usize],
-            _ => &self.base().types[id.0 as usize],
+            _ => self.slot(id).parsed.get_or_init(|| table::parse_type(self.slot(id).lines, self)),
         }
     }
 
@@ -235,7 +227,7 @@ impl Schema {
 
     /// Every type that has a name.
     pub fn types(&self) -> impl Iterator<Item = (TypeId, &Type)> {
-        self.base().types.iter().enumerate().map(|(index, t)| (TypeId(index as u32), t))
+        (0..self.base().slots.len() as u32).map(|index| (TypeId(index), self.get(TypeId(index))))
     }
 
     /// What a protobuf field number of a type leads to.
@@ -245,22 +237,18 @@ impl Schema {
 
     /// Every protobuf field number of a type.
     pub fn proto_members(&self, id: TypeId) -> &BTreeMap<u32, ProtoMember> {
-        &self.base().proto_members.get_or_init(|| self.base().index_proto_members())[id.0 as usize]
-    }
-
-    fn index_proto_members(&self) -> Vec<BTreeMap<u32, ProtoMember>> {
-        let member = |field: &Field| (field.proto_number, ProtoMember::Field(field.name.clone()));
-        let of_type = |t: &Type| t.fields.values().filter(|f| f.proto_number != 0).map(member).collect();
-        let mut all: Vec<BTreeMap<u32, ProtoMember>> = self.types.iter().map(of_type).collect();
-        for message in &self.nested {
-            all[message.parent.0 as usize].insert(message.number, message.member.clone());
-        }
-        all
+        self.slot(id).proto_members.get_or_init(|| {
+            let numbered = self.get(id).fields.values().filter(|field| field.proto_number != 0);
+            let fields = numbered.map(|field| (field.proto_number, ProtoMember::Field(field.name.clone())));
+            fields.chain(table::nested(self.slot(id).lines, self)).collect()
+        })
     }
 
     /// The fields that Go writes even when nothing was given for them.
     pub(crate) fn written_when_absent(&self, id: TypeId) -> &[String] {
-        &self.base().written_when_absent[id.0 as usize]
+        self.slot(id).written_when_absent.get_or_init(|| {
+            self.get(id).fields.values().filter(|f| f.written_when_absent()).map(|f| f.name.clone()).collect()
+        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! The built-in kinds: for each, what it adds to the machinery that is the same for all.
 //!
-//! One file a kind. A kind's file holds its defaults, its preparation and validation, its selectable fields and its columns;
+//! A kind's file returns its [`Rules`], with a strategy where the kind computes;
 //! nothing here reads a request's path or answers one.
 
 mod addresses;

@@ -74,3 +74,19 @@ impl Controller for ExpiryController {
         .into()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Harness;
+
+    #[test]
+    fn a_denied_request_goes_after_an_hour_and_a_pending_one_after_a_day() {
+        let mut h = Harness::new(vec![Box::new(ExpiryController::of_signing_requests())], "csr/pending");
+        h.apply(r#"csr/denied status.conditions=[{"type":"Denied","lastUpdateTime":"2026-11-22T10:00:00Z"}]"#);
+        for (minutes, left) in [(59, "denied pending"), (1, "pending"), (23 * 60 - 1, "pending"), (1, "")] {
+            h.advance(Duration::from_mins(minutes));
+            assert_eq!(h.world.names(&CERTIFICATE_SIGNING_REQUESTS).join(" "), left);
+        }
+    }
+}

@@ -16,7 +16,7 @@ use crate::{Action, Context, Controller, Manager, Patch};
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
 
-const KINDS: [(&str, GroupResource, Gvk); 12] = [
+const KINDS: [(&str, GroupResource, Gvk); 15] = [
     ("clusterrole", r::CLUSTER_ROLES, r::CLUSTER_ROLE),
     ("cm", r::CONFIG_MAPS, r::CONFIG_MAP),
     ("deployment", r::DEPLOYMENTS, r::DEPLOYMENT),
@@ -29,6 +29,9 @@ const KINDS: [(&str, GroupResource, Gvk); 12] = [
     ("rs", r::REPLICA_SETS, r::REPLICA_SET),
     ("service", r::SERVICES, r::SERVICE),
     ("sa", r::SERVICE_ACCOUNTS, r::SERVICE_ACCOUNT),
+    ("csr", r::CERTIFICATE_SIGNING_REQUESTS, r::CERTIFICATE_SIGNING_REQUEST),
+    ("pvc", r::PERSISTENT_VOLUME_CLAIMS, r::PERSISTENT_VOLUME_CLAIM),
+    ("vac", r::VOLUME_ATTRIBUTES_CLASSES, r::VOLUME_ATTRIBUTES_CLASS),
 ];
 
 #[derive(Debug)]
@@ -312,7 +315,9 @@ fn gvk(resource: &GroupResource) -> Gvk {
 pub(crate) fn key_of(text: &str) -> ObjectKey {
     let (kind, name) = text.split_once('/').unwrap();
     let (_, resource, _) = KINDS.into_iter().find(|(short, ..)| *short == kind).expect("a kind of the table");
-    if [r::CLUSTER_ROLES, r::NODES, r::NAMESPACES].contains(&resource) {
+    if [r::CLUSTER_ROLES, r::NODES, r::NAMESPACES, r::CERTIFICATE_SIGNING_REQUESTS, r::VOLUME_ATTRIBUTES_CLASSES]
+        .contains(&resource)
+    {
         return ObjectKey::new(resource, "", name);
     }
     let (namespace, name) = name.split_once('/').unwrap_or(("default", name));

@@ -48,3 +48,23 @@ fn classes_of(_view: &View, user: &Object) -> Vec<ObjectKey> {
     let names = places.into_iter().filter_map(|place| value.pointer(place)?.as_str());
     names.map(|name| ObjectKey::new(VOLUME_ATTRIBUTES_CLASSES, "", name)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Harness;
+
+    #[test]
+    fn a_deleted_class_goes_with_its_last_claim() {
+        let mut h = Harness::new(
+            vec![Box::new(VolumeAttributesClassProtection)],
+            "pvc/data spec.volumeAttributesClassName=gold",
+        );
+        h.apply(&format!("vac/gold going=true metadata.finalizers=[{FINALIZER:?}]"));
+        h.settle();
+        assert_eq!(h.world.names(&VOLUME_ATTRIBUTES_CLASSES), ["gold"]);
+        h.world.remove("pvc/data");
+        h.settle();
+        assert!(h.world.names(&VOLUME_ATTRIBUTES_CLASSES).is_empty());
+    }
+}

@@ -17,44 +17,50 @@
 
 use std::collections::BTreeMap;
 
-use super::{Field, ListType, NestedMessage, PatchStrategy, ProtoMember, Schema, Shape, Type, TypeId};
+use super::{Field, ListType, PatchStrategy, ProtoMember, Schema, Shape, Slot, Type, TypeId};
 
-/// Reads the table, which is part of the program: what does not read is a broken build, so it panics.
-pub(super) fn parse(text: &str) -> Schema {
-    let lines = || text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
-    let names = lines().filter(|line| !line.starts_with('\t')).map(|line| line.split('\t').next().unwrap_or(line));
-    let ids: BTreeMap<&str, TypeId> = names.enumerate().map(|(index, name)| (name, TypeId(index as u32))).collect();
-    let (mut types, mut nested): (Vec<Type>, Vec<_>) = (Vec::with_capacity(ids.len()), Vec::new());
-    let mut fields: Vec<(String, Field)> = Vec::new();
-    for line in lines() {
-        let Some(row) = line.strip_prefix('\t') else {
-            finish(&mut types, &mut fields);
-            let (name, flag) = line.split_once('\t').unwrap_or((line, ""));
-            types.push(Type { name: full_name(name), atomic: flag == "a", ..Type::default() });
-            continue;
-        };
-        let mut cells = row.split('\t');
-        let mut cell = || cells.next().unwrap_or_default();
-        match cell() {
-            mark @ ("+" | "=") => {
-                let parent = TypeId(types.len() as u32 - 1);
-                let number = number(cell());
-                let member =
-                    if mark == "+" { ProtoMember::Nested(members(cell())) } else { ProtoMember::Embedded(ids[cell()]) };
-                nested.push(NestedMessage { parent, number, member });
-            }
-            name => fields
-                .push((name.to_owned(), field(name, [cell(), cell(), cell(), cell(), cell(), cell(), cell()], &ids))),
+/// Finds the lines of each type, and reads no field yet.
+pub(super) fn index(text: &'static str) -> Schema {
+    let (mut names, mut starts, mut at) = (Vec::new(), Vec::new(), 0);
+    for line in text.split_inclusive('\n') {
+        if line.starts_with(char::is_alphabetic) {
+            names.push((full_name(line.split_ascii_whitespace().next().unwrap_or(line)), TypeId(starts.len() as u32)));
+            starts.push(at);
         }
+        at += line.len();
     }
-    finish(&mut types, &mut fields);
-    Schema::with_nested(types, nested)
+    starts.push(at);
+    let slots = starts.windows(2).map(|pair| Slot { lines: &text[pair[0]..pair[1]], ..Slot::default() }).collect();
+    Schema { slots, by_name: names.into_iter().collect(), custom: None }
 }
 
-fn finish(types: &mut [Type], fields: &mut Vec<(String, Field)>) {
-    if let Some(last) = types.last_mut() {
-        last.fields = fields.drain(..).collect();
-    }
+/// Reads one type. The table is part of the program and a test reads all of it, so a malformed line panics.
+pub(super) fn parse_type(lines: &str, schema: &Schema) -> Type {
+    let head = lines.lines().next().unwrap_or_default();
+    let (name, flag) = head.split_once('\t').unwrap_or((head, ""));
+    let fields = rows(lines).filter(|[name, ..]| !matches!(*name, "+" | "="));
+    let fields = fields.map(|[name, cells @ ..]| (name.to_owned(), field(name, cells, schema))).collect();
+    Type { name: full_name(name), fields, atomic: flag == "a", ..Type::default() }
+}
+
+/// The messages that protobuf nests in a type, with their numbers.
+pub(super) fn nested(lines: &str, schema: &Schema) -> impl Iterator<Item = (u32, ProtoMember)> {
+    rows(lines).filter_map(|[mark, of, content, ..]| match mark {
+        "+" => Some((number(of), ProtoMember::Nested(members(content)))),
+        "=" => Some((number(of), ProtoMember::Embedded(id(content, schema)))),
+        _ => None,
+    })
+}
+
+fn rows(lines: &str) -> impl Iterator<Item = [&str; 8]> {
+    lines.lines().filter_map(|line| {
+        let mut cells = line.strip_prefix('\t')?.split('\t');
+        Some(std::array::from_fn(|_| cells.next().unwrap_or_default()))
+    })
+}
+
+fn id(name: &str, schema: &Schema) -> TypeId {
+    schema.find(&full_name(name)).unwrap_or_else(|| panic!("no type {name:?} in the table"))
 }
 
 /// The full name of a built-in type: `core.v1.Pod` is `io.k8s.api.core.v1.Pod`.
@@ -81,12 +87,12 @@ fn members(text: &str) -> BTreeMap<u32, String> {
         .collect()
 }
 
-fn field(name: &str, cells: [&str; 7], ids: &BTreeMap<&str, TypeId>) -> Field {
+fn field(name: &str, cells: [&str; 7], schema: &Schema) -> Field {
     let [shape_text, flags, proto_number, list, patch, default, values] = cells;
     let (strategy, merge_key) = patch.split_once(':').unwrap_or((patch, ""));
     Field {
         name: name.to_owned(),
-        shape: shape(shape_text, ids),
+        shape: shape(shape_text, schema),
         required: flags.contains('r'),
         default: (!default.is_empty())
             .then(|| serde_json::from_str(default).unwrap_or_else(|_| panic!("{default:?} is no JSON"))),
@@ -112,13 +118,13 @@ fn field(name: &str, cells: [&str; 7], ids: &BTreeMap<&str, TypeId>) -> Field {
     }
 }
 
-fn shape(text: &str, ids: &BTreeMap<&str, TypeId>) -> Shape {
+fn shape(text: &str, schema: &Schema) -> Shape {
     let inner = |open, close| text.strip_prefix(open).and_then(|rest: &str| rest.strip_suffix(close));
     if let Some(item) = inner('[', ']') {
-        return Shape::List(Box::new(shape(item, ids)));
+        return Shape::List(Box::new(shape(item, schema)));
     }
     if let Some(item) = inner('{', '}') {
-        return Shape::Map(Box::new(shape(item, ids)));
+        return Shape::Map(Box::new(shape(item, schema)));
     }
     match text {
         "string" => Shape::String,
@@ -132,7 +138,7 @@ fn shape(text: &str, ids: &BTreeMap<&str, TypeId>) -> Shape {
         "time" => Shape::Time,
         "micro-time" => Shape::MicroTime,
         "any" => Shape::Any,
-        "schema-or" => Shape::ObjectOr(ids["apiextensions.v1.JSONSchemaProps"]),
-        name => Shape::Object(*ids.get(name).unwrap_or_else(|| panic!("no type {name:?} in the table"))),
+        "schema-or" => Shape::ObjectOr(id("apiextensions.v1.JSONSchemaProps", schema)),
+        name => Shape::Object(id(name, schema)),
     }
 }
