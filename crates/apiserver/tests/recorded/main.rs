@@ -14,6 +14,7 @@ mod kinds;
 mod masking;
 mod metrics;
 mod pod_security;
+mod policies;
 mod recording;
 mod signing_requests;
 mod subresources;
