@@ -26,6 +26,8 @@ use hold::Hold;
 
 /// How many pods are created or deleted at once: with their events, what the manager takes of a key.
 const BATCH_MAX: usize = 50;
+/// The bytes of the pods of one batch, going by the size of their set. The writes of all other clients wait behind a batch.
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a set rests per pod between two looks at all of its pods: it bounds the share of time that a large set takes.
 const REST_PER_POD: Duration = Duration::from_micros(20);
 
@@ -217,7 +219,8 @@ impl Set<'_> {
         }
         if active.len() < wanted {
             progress.batch = (progress.batch * 2).clamp(1, BATCH_MAX);
-            for _ in 0..progress.batch.min(wanted - active.len()) {
+            let fitting = (BATCH_BYTES_MAX / self.object.body().len()).max(1);
+            for _ in 0..progress.batch.min(fitting).min(wanted - active.len()) {
                 let (key, object) = self.new_pod(rng);
                 progress.created.insert(key.clone());
                 actions.push(Action::Create { key, object });

@@ -20,6 +20,8 @@ const PULL_SECRETS: [(&str, &str); 2] =
     [("kubernetes.io/dockerconfigjson", ".dockerconfigjson"), ("kubernetes.io/dockercfg", ".dockercfg")];
 /// What docker calls its own registry.
 const DOCKER_HUB: [&str; 3] = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
+/// The logins of one keyring that are tried for an image.
+const LOGINS_MAX: usize = 16;
 
 /// Passwords by what they are for: a host, perhaps with a port and the beginning of a path.
 #[derive(Debug, Default)]
@@ -89,7 +91,7 @@ impl Keyring {
         let matching = self.entries.iter().rev().filter(|(key, _)| matches(key, repository));
         let mut logins: Vec<Login> = Vec::new();
         for login in matching.flat_map(|(_, logins)| logins) {
-            if !logins.contains(login) {
+            if logins.len() < LOGINS_MAX && !logins.contains(login) {
                 logins.push(login.clone());
             }
         }
@@ -138,16 +140,20 @@ fn matches(key: &str, repository: &str) -> bool {
 
 /// `*` stands for any letters, `?` for one.
 fn glob_matches(glob: &str, part: &str) -> bool {
-    match glob.chars().next() {
-        None => part.is_empty(),
-        Some('*') => {
-            let rest = &glob[1..];
-            part.char_indices().map(|(at, _)| at).chain([part.len()]).any(|at| glob_matches(rest, &part[at..]))
+    let (mut glob, mut part) = (glob.chars(), part.chars());
+    // Only the last `*` ever needs to take more. Going back to earlier ones would be exponential.
+    let mut star = None;
+    loop {
+        let wanted = glob.next();
+        if wanted == Some('*') {
+            star = Some((glob.clone(), part.clone()));
+            continue;
         }
-        Some(first) => {
-            let mut chars = part.chars();
-            chars.next().is_some_and(|c| c == first || first == '?')
-                && glob_matches(&glob[first.len_utf8()..], chars.as_str())
+        let Some(found) = part.next() else { return wanted.is_none() };
+        if wanted != Some(found) && wanted != Some('?') {
+            let Some((behind, from)) = &mut star else { return false };
+            from.next();
+            (glob, part) = (behind.clone(), from.clone());
         }
     }
 }
@@ -202,6 +208,13 @@ mod tests {
 
     fn users(keyring: &Keyring, image: &str) -> Vec<String> {
         keyring.logins(image).into_iter().map(|login| login.username).collect()
+    }
+
+    #[test]
+    fn a_glob_of_many_stars_is_matched_without_going_back_to_each() {
+        assert!(!glob_matches(&format!("{}b", "*a".repeat(25)), &"a".repeat(60)));
+        assert!(glob_matches(&"*".repeat(100_000), "a"));
+        assert!(glob_matches("*a?c*", "aabxabc") && !glob_matches("*a", "ab") && !glob_matches("a?", "a"));
     }
 
     #[test]

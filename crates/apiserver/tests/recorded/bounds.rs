@@ -160,3 +160,12 @@ fn an_error_of_apply_does_not_repeat_a_long_text_for_each_field() {
         assert_eq!((response.status, response.bytes().len() < 1 << 20), (code, true));
     }
 }
+
+#[test]
+fn match_label_keys_do_not_copy_a_label_that_is_too_long() {
+    let term = json!({"labelSelector": {}, "topologyKey": "a", "matchLabelKeys": ["a"]});
+    let affinity = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let pod = json!({"metadata": {"name": "a", "labels": {"a": "x".repeat(64)}}, "spec": {"affinity": affinity}});
+    let (_, message) = Server::new().fails(Method::Post, PODS, pod);
+    assert_eq!(message.matches(&"x".repeat(64)).count(), 1, "{message}");
+}

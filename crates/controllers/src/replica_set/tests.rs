@@ -179,3 +179,13 @@ fn a_pod_that_is_not_available_yet_goes_before_one_that_is() {
     h.settle();
     assert_eq!(h.world.names(&PODS), ["web-0", "web-1"]);
 }
+
+#[test]
+fn large_pods_are_created_one_at_a_time() {
+    let world = crate::testing::World::new(&format!("rs/web replicas=4 image={}", "x".repeat(BATCH_BYTES_MAX)));
+    let (view, key, mut controller) = (world.view(), crate::testing::key_of("rs/web"), controller());
+    for _ in 0..2 {
+        let outcome = controller.reconcile(Context { view: &view, now: coracle_base::Now::default() }, &key);
+        assert_eq!(outcome.actions.iter().filter(|action| action.verb() == Verb::Create).count(), 1);
+    }
+}

@@ -34,7 +34,8 @@ fn extend(term: &mut Value, labels: &Value) {
     let mut added = Vec::new();
     for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         for key in items(term, list).iter().filter_map(Value::as_str) {
-            if let Some(value) = labels.get(key) {
+            // Validation refuses a longer value later. Until then each key would copy it.
+            if let Some(value) = labels.get(key).and_then(Value::as_str).filter(|value| value.len() <= 63) {
                 added.push(json!({"key": key, "operator": operator, "values": [value]}));
             }
         }
