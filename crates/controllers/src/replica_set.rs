@@ -120,7 +120,7 @@ fn scale(
     }
     if !is_held {
         let generate_name = format!("{}-", set.object.key().name);
-        batches.create((active.len()..wanted).map(|_| set.new_pod(&generate_name, rng)), actions);
+        batches.create(set.object, (active.len()..wanted).map(|_| set.new_pod(&generate_name, rng)), actions);
     }
     !is_held
 }

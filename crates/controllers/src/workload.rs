@@ -23,6 +23,8 @@ use crate::{Action, EventRecord, EventType, Failure, Verb};
 
 /// How many pods are created or deleted at once. With their Events, they fill the actions that the manager takes of a key.
 const BATCH_MAX: usize = 50;
+/// The bytes of the pods of one batch, going by the size of their owner. The writes of all other clients wait behind a batch.
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a workload rests per pod between two reconciles: it bounds the share of time that a large one takes.
 pub(crate) const REST_PER_POD: Duration = Duration::from_micros(20);
 /// The longest beginning of a pod's name: with five random characters it is still a host name.
@@ -139,9 +141,15 @@ pub(crate) struct Batches {
 
 impl Batches {
     /// Creates as many of these pods as the slow start allows.
-    pub(crate) fn create(&mut self, pods: impl Iterator<Item = (ObjectKey, Value)>, actions: &mut Vec<Action>) {
+    pub(crate) fn create(
+        &mut self,
+        owner: &Object,
+        pods: impl Iterator<Item = (ObjectKey, Value)>,
+        actions: &mut Vec<Action>,
+    ) {
         self.size = (self.size * 2).clamp(1, BATCH_MAX);
-        for (key, object) in pods.take(self.size) {
+        let fitting = (BATCH_BYTES_MAX / owner.body().len()).max(1);
+        for (key, object) in pods.take(self.size.min(fitting)) {
             self.created.insert(key.clone());
             actions.push(Action::Create { key, object });
         }

@@ -14,6 +14,8 @@ use crate::surroundings::Preopen;
 const TAR_FAILED: i32 = 2;
 /// The deepest folder that is packed.
 const DEPTH_MAX: usize = 128;
+/// The bytes of the headers of one member of an archive. The reader keeps long names and extended headers in memory.
+const HEADERS_MAX: u64 = 64 << 10;
 
 /// A program of the runtime's own, understood.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -251,9 +253,11 @@ fn unpack(preopens: &[Preopen], folder: &str, stdin: &mut dyn Read) -> io::Resul
     if !dir.metadata(&base)?.is_dir() {
         return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{folder}: not a directory")));
     }
-    let mut archive = tar::Archive::new(stdin);
+    let left = Cell::new(HEADERS_MAX);
+    let mut archive = tar::Archive::new(Rationed { input: stdin, left: &left });
     for entry in archive.entries()? {
         let mut entry = entry?;
+        left.set(entry.size());
         let name = entry.path()?.into_owned();
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
         if name.components().any(|part| matches!(part, Component::ParentDir | Component::Prefix(_))) {
@@ -265,8 +269,24 @@ fn unpack(preopens: &[Preopen], folder: &str, stdin: &mut dyn Read) -> io::Resul
             return Err(named(io::Error::other("the name is too deep")));
         }
         place(&dir, &path, &mut entry).map_err(named)?;
+        left.set(HEADERS_MAX);
     }
     Ok(())
+}
+
+/// An input that fails once it has given `left` bytes.
+struct Rationed<'a> {
+    input: &'a mut dyn Read,
+    left: &'a Cell<u64>,
+}
+
+impl Read for Rationed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(buffer)?;
+        let left = self.left.get().checked_sub(read as u64);
+        self.left.set(left.ok_or_else(|| io::Error::other("the headers of a member are too long"))?);
+        Ok(read)
+    }
 }
 
 fn place<R: Read>(dir: &Dir, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::Result<()> {
@@ -390,14 +410,17 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_too_many_levels_is_refused() {
+    fn a_name_of_too_many_levels_or_bytes_is_refused() {
         let (_dir, preopens) = volume(false);
-        let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
-        header.set_size(0);
-        header.set_mode(0o644);
-        archive.append_data(&mut header, ["a"; DEPTH_MAX + 1].join("/"), io::empty()).unwrap();
-        let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive.into_inner().unwrap());
-        assert_eq!((code, err.contains("too deep")), (TAR_FAILED, true));
+        let (deep, long) = (["a"; DEPTH_MAX + 1].join("/"), "a".repeat(HEADERS_MAX as usize));
+        for (name, why) in [(deep, "too deep"), (long, "the headers of a member are too long")] {
+            let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+            header.set_size(0);
+            header.set_mode(0o644);
+            archive.append_data(&mut header, name, io::empty()).unwrap();
+            let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            assert_eq!((code, err.contains(why)), (TAR_FAILED, true), "{why}");
+        }
     }
 
     #[test]

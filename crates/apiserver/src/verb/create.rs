@@ -65,6 +65,7 @@ pub(crate) fn propose(
     managed_fields::track(context, &mut value, None, options, change);
     if admission::mutates(context) {
         generated_name = mutate(context, &mut value, generated_name)?;
+        crate::bounds::admit(context, &value, None)?;
     }
     let strategy = context.strategy;
     strategy.prepare_create(&mut context.for_strategy(), &mut value)?;

@@ -79,6 +79,7 @@ pub(crate) fn propose_from(
         check_namespace(context, &value)?;
         check_name(context, &value)?;
         take_over(context, &mut value, &before, old)?;
+        crate::bounds::admit(context, &value, Some(&before))?;
     }
     strategy.prepare_update(&mut context.for_strategy(), &mut value, &before)?;
     raise_generation(context, &mut value, &before);

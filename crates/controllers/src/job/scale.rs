@@ -86,7 +86,7 @@ pub(super) fn scale(
     }
     if !is_indexed(spec) {
         let generate_name = format!("{}-", job.object.key().name);
-        progress.batches.create((0..missing).map(|_| job.new_pod(&generate_name, rng)), actions);
+        progress.batches.create(job.object, (0..missing).map(|_| job.new_pod(&generate_name, rng)), actions);
         return None;
     }
     let running = tally.active.iter().chain(terminating.iter().copied()).filter_map(|entry| index_of(spec, entry));
@@ -99,7 +99,7 @@ pub(super) fn scale(
         waits.extend(wait);
         wait.is_none().then(|| indexed_pod(job, index, retry, rng))
     });
-    progress.batches.create(pods, actions);
+    progress.batches.create(job.object, pods, actions);
     waits.into_iter().min()
 }
 
