@@ -21,6 +21,7 @@ mod scalar;
 mod tests;
 mod visit;
 
+pub use scalar::float;
 use visit::{Context, Key, Seed};
 
 /// What is done about unknown and duplicate fields: the request parameter `fieldValidation`.

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::Quantity;
 
 /// A number as Go writes a `float64`: a whole one has no fraction, so `2.0` reads back as the integer 2.
-pub(super) fn float(number: f64) -> Value {
+pub fn float(number: f64) -> Value {
     if number.fract() == 0.0 && number.abs() < i64::MAX as f64 { (number as i64).into() } else { number.into() }
 }
 

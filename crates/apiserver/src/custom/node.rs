@@ -15,6 +15,9 @@ use crate::validation::field::FieldPath;
 /// Defaulting stops when it has added this many bytes. The object is then too large to be stored.
 const DEFAULTS_BYTES_MAX: usize = 4 << 20;
 
+/// How much of a map's key the path of an error shows, in bytes. Each error below the key repeats it.
+const KEY_BYTES_MAX: usize = 512;
+
 /// The values of `type`.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 /// The type of `x-kubernetes-int-or-string`, as messages name it.
@@ -114,7 +117,7 @@ impl Keyword {
             "maximum" => Self::Maximum(value.as_number()?.clone(), schema["exclusiveMaximum"] == true),
             "minItems" => Self::MinItems(size),
             "maxItems" => Self::MaxItems(size),
-            "enum" => Self::Enum(value.as_array()?.clone()),
+            "enum" => Self::Enum(value.as_array()?.iter().map(as_decoded).collect()),
             "minProperties" => Self::MinProperties(size),
             "maxProperties" => Self::MaxProperties(size),
             "additionalProperties" if *value == false => Self::NoProperties,
@@ -124,6 +127,16 @@ impl Keyword {
             "x-kubernetes-embedded-resource" => Self::EmbeddedResource,
             _ => return None,
         })
+    }
+}
+
+/// A value of a schema as the decoder would leave it in an object: `1.0` is the integer 1.
+fn as_decoded(value: &Value) -> Value {
+    match value {
+        Value::Number(number) if number.is_f64() => number.as_f64().map_or(Value::Null, coracle_api::decode::float),
+        Value::Array(list) => list.iter().map(as_decoded).collect(),
+        Value::Object(map) => map.iter().map(|(name, value)| (name, as_decoded(value))).collect(),
+        other => other.clone(),
     }
 }
 
@@ -144,7 +157,7 @@ impl Node {
         Self {
             kind: if schema["x-kubernetes-int-or-string"] == true { INT_OR_STRING } else { kind },
             nullable: schema["nullable"] == true,
-            default: schema.get("default").map(|default| (default.clone(), default.to_string().len())),
+            default: schema.get("default").map(|default| (as_decoded(default), default.to_string().len())),
             defaulted: properties
                 .iter()
                 .filter(|(_, node)| node.default.is_some())
@@ -219,7 +232,9 @@ impl Node {
                 for (name, value) in map {
                     let (child, at) = match (self.properties.get(name), &self.element) {
                         (Some(property), _) => (property, Place::Field(at, name)),
-                        (None, Some(element)) => (&**element, Place::Key(at, name)),
+                        (None, Some(element)) => {
+                            (&**element, Place::Key(at, &name[..name.floor_char_boundary(KEY_BYTES_MAX)]))
+                        }
                         (None, None) => continue,
                     };
                     visit(child, value, old.and_then(|old| old.get(name)), &at);

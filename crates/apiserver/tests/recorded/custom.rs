@@ -125,6 +125,7 @@ fn each_keyword_refuses_a_value_in_the_words_of_kubernetes() {
         ("type: string, pattern: '^a+$'", "aa", "ab", "spec.x in body should match '^a+$'"),
         ("type: string, minLength: 2", "ää", "ä", "should be at least 2 chars long"),
         ("type: number, maximum: 2.0, exclusiveMaximum: true", "1.5", "2", "should be less than 2"),
+        ("type: number, enum: [1.0]", "1.0", "2", r#"Unsupported value: 2: supported values: "1""#),
         ("type: number, multipleOf: 0.1", "0.3", "0.35", "should be a multiple of 0.1"),
         (
             "type: array, items: {type: integer}, x-kubernetes-list-type: set",
@@ -347,4 +348,30 @@ fn no_object_is_created_once_the_deletion_of_its_definition_is_in_the_log() {
     for _ in ["racing", "afterwards"] {
         assert_eq!(server.fails(Method::Post, FOOS, foo("a", "{}")), (403, refusal.to_owned()));
     }
+}
+
+#[test]
+fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
+    // Protobuf allows a varint of two bytes for a small number too.
+    let varint = |number: usize| [number as u8 | 0x80, (number >> 7) as u8];
+    let field = |number: usize, parts: &[&[u8]]| {
+        let content = parts.concat();
+        [&varint(number << 3 | 2)[..], &varint(content.len()), &content].concat()
+    };
+    let text = |number, text: &str| field(number, &[text.as_bytes()]);
+    let map = field(1, &[&text(5, "object"), &field(30, &[&[1 << 3, 1], &field(2, &[&text(5, "string")])])]);
+    let property = field(29, &[&text(1, "list"), &field(2, &[&text(5, "array"), &field(24, &[&map])])]);
+    let schema = field(4, &[&field(1, &[&text(5, "object"), &property])]);
+    let version = field(7, &[&text(1, "v1"), &[3 << 3, 1], &schema]);
+    let names = field(3, &[&text(1, "foos"), &text(4, "Foo")]);
+    let spec = field(2, &[&text(1, "ex.io"), &names, &text(4, "Cluster"), &version]);
+    let body = [&b"k8s\0"[..], &field(2, &[&field(1, &[&text(1, "foos.ex.io")]), &spec])].concat();
+    let mut sent = request(Method::Post, DEFINITIONS).content_type("application/vnd.kubernetes.protobuf");
+    sent.body = coracle_api::Body::Bytes(body.into());
+    let created = Server::new().response(sent).value();
+    assert_eq!(
+        created["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["list"],
+        yaml("{type: array, items: {type: object, additionalProperties: {type: string}}}"),
+        "{created}"
+    );
 }
