@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use coracle_api::registry::version_priority;
 use coracle_api::{GroupVersion, Request, Response, Status, openapi};
 use serde_json::{Value, json};
 
@@ -134,7 +135,7 @@ fn group(name: &str, mut own: Vec<Value>, services: &[Arc<ApiService>], document
     });
     let mut versions: Vec<_> =
         own.into_iter().map(|version| (local::priorities(name).1, version)).chain(remote).collect();
-    versions.sort_by(|a, b| Reverse(text(&a.1, "version")).cmp(&Reverse(text(&b.1, "version"))));
+    versions.sort_by(|a, b| version_priority(text(&a.1, "version")).cmp(&version_priority(text(&b.1, "version"))));
     versions.sort_by_key(|(priority, _)| Reverse(*priority));
     let versions: Value = versions.into_iter().map(|(_, version)| version).collect();
     match documents {

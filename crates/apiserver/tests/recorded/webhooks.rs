@@ -326,3 +326,33 @@ fn a_broken_webhook_for_everything_stops_neither_its_removal_nor_the_bootstrap_n
     server.ok(Delete, VALIDATING, Null);
     server.ok(Post, MAPS, config_map("m", "1"));
 }
+
+#[test]
+fn a_custom_resource_is_mutated_in_the_version_of_the_rule_and_pruned_afterwards() {
+    const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    const FISH: &str = "/apis/sea.example.com/v1/fish";
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": {"type": "object",
+        "properties": {"name": {"type": "string"}, "fins": {"type": "integer", "default": 2}}}}}});
+    let versions =
+        ["v1", "v2"].map(|name| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema}));
+    let definition = json!({"metadata": {"name": "fish.sea.example.com"}, "spec": {"group": "sea.example.com",
+        "scope": "Cluster", "names": {"plural": "fish", "kind": "Fish"}, "versions": versions}});
+    let mut server = with(VALIDATING, "customresourcedefinitions", Null, Script::deny("no"));
+    assert_eq!(server.fails(Post, DEFINITIONS, definition.clone()).0, 403);
+    server.ok(Delete, VALIDATING, Null);
+    let definition = server.ok(Post, DEFINITIONS, definition);
+    server.establish(&definition);
+    let rules = json!([{"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["v2"], "resources": ["fish"]}]);
+    hook(&mut server, (MUTATING, "b"), "", json!({"rules": rules}), adds("/spec", json!({"name": "nemo", "odd": 1})));
+    let fish =
+        server.ok(Post, FISH, json!({"apiVersion": "sea.example.com/v1", "kind": "Fish", "metadata": {"name": "f"}}));
+    assert_eq!(fish["spec"], json!({"name": "nemo", "fins": 2}));
+    assert_eq!(seen(&server, "/object/apiVersion")[1], "sea.example.com/v2");
+    hook(&mut server, (VALIDATING, "c"), "fish", Null, Script::deny("no"));
+    assert_eq!(server.fails(Put, &format!("{FISH}/f"), fish).0, 403);
+    assert_eq!(server.fails(Delete, &format!("{FISH}/f"), Null).0, 403);
+    assert_eq!(
+        server.get("/apis/apiregistration.k8s.io/v1/apiservices/v2.sea.example.com")["spec"]["versionPriority"],
+        100
+    );
+}
