@@ -189,6 +189,6 @@ fn large_pods_are_created_one_at_a_time() {
     let (view, key, mut controller) = (world.view(), crate::testing::key_of("rs/web"), controller());
     for _ in 0..2 {
         let outcome = controller.reconcile(Context { view: &view, now: coracle_base::Now::default() }, &key);
-        assert_eq!(outcome.actions.iter().filter(|action| action.verb() == Verb::Create).count(), 1);
+        assert_eq!(outcome.actions.iter().filter(|action| action.verb() == crate::Verb::Create).count(), 1);
     }
 }
