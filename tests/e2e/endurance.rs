@@ -21,8 +21,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::harness::http::connect;
-use crate::harness::{Need, Token, missing};
+use crate::harness::http::connect_without_retries;
+use crate::harness::{Need, missing};
 
 mod faults;
 mod figures;
@@ -135,7 +135,7 @@ impl<'a> Run<'a> {
             }
         }
         let servers = members.clusters().each_ref().map(|cluster| {
-            Server::new(cluster.address(), runtime.block_on(connect(&cluster.kubeconfig(), Token::Admin)))
+            Server::new(cluster.address(), runtime.block_on(connect_without_retries(&cluster.kubeconfig())))
         });
         let run = Self { runtime, shared: Arc::new(Shared::new(servers)) };
         let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});

@@ -264,6 +264,7 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     machines.hosts.plug(2, false);
     check(&machines);
     has_log(&machines);
+    assert!(run(&machines, &["token", "create"]).fails().contains("host-0, host-1 do not answer"));
     // A start in this state goes on to wait for the others, and answers all the same.
     machines.members[2].signal("INT");
     let program = machines.hosts.on(2, &crate::harness::program(machines.members[2].directory()));

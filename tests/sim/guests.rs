@@ -403,8 +403,7 @@ fn what_is_not_simulated_says_so() {
     c.check("pod/component events", expect![[r#"
         Normal Scheduled x1 Successfully assigned default/component to node-1
         Warning Failed x1 Error: image "component": components do not run in simulation: only core modules with `_start` do
-        Normal Pulled x1 Successfully pulled image "component" in 0s (0s including waiting). Image size: 8 bytes.
-        Normal Pulling x1 Pulling image "component"
+        Normal Pulled x1 Container image "component" already present on machine
     "#]]);
     c.check("pod/nowhere events", expect![[r#"
         Normal Scheduled x1 Successfully assigned default/nowhere to node-1

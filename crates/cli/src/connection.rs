@@ -264,6 +264,8 @@ fn client(server: &str, entry: &Entry) -> Result<Client> {
     config.root_cert = Some(certificates(&entry.ca_certificate)?);
     config.auth_info = AuthInfo { token: Some(entry.token.clone().into()), ..AuthInfo::default() };
     config.connect_timeout = Some(Duration::from_secs(5));
+    // kube would repeat a refused request for minutes, also a write whose outcome is unknown. The user needs the reason at once.
+    config.default_retry = false;
     Client::try_from(config).context("cannot make a client")
 }
 

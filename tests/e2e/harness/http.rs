@@ -47,7 +47,17 @@ impl Answer {
 }
 
 /// A client of the cluster that a kubeconfig names, with its token or, for some tests, with another or none. It lives on the runtime that makes it.
-pub(crate) async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
+async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
+    Client::try_from(config(kubeconfig, token).await).expect("a client is made")
+}
+
+/// The administrator's client that sends each request once. By default kube repeats a write after 504, and may then meet its own first try.
+pub(crate) async fn connect_without_retries(kubeconfig: &Path) -> Client {
+    let config = Config { default_retry: false, ..config(kubeconfig, Token::Admin).await };
+    Client::try_from(config).expect("a client is made")
+}
+
+async fn config(kubeconfig: &Path, token: Token<'_>) -> Config {
     let file = Kubeconfig::read_from(kubeconfig).expect("the kubeconfig can be read");
     let options = KubeConfigOptions { context: Some("coracle".into()), ..KubeConfigOptions::default() };
     let mut config = Config::from_custom_kubeconfig(file, &options).await.expect("the kubeconfig is valid");
@@ -56,7 +66,7 @@ pub(crate) async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
         Token::None => config.auth_info.token = None,
         Token::Other(token) => config.auth_info.token = Some(token.to_owned().into()),
     }
-    Client::try_from(config).expect("a client is made")
+    config
 }
 
 /// A request; its answer's body may still be on its way.

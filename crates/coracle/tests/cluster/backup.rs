@@ -70,8 +70,8 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     let summary = restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, Some(&keys)).unwrap();
     assert_eq!(
         (summary.objects["configmaps"], summary.incarnation.as_str()),
-        (5, ""),
-        "the cluster's authority is in four"
+        (6, ""),
+        "the cluster's authority is in four, and that of the front proxy in one"
     );
     let cluster = without_nodes().data_dir(&new).start().await.unwrap();
     assert_eq!((cluster.token(), cluster.ca_certificate()), (token.as_str(), authority.as_str()));

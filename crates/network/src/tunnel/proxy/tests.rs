@@ -236,6 +236,7 @@ async fn a_question_may_have_a_body_of_unknown_length() {
     let pieces = futures_util::stream::iter([Ok::<_, Infallible>("a query")]);
     let mut request = get(&format!("{POD}/search"));
     *request.body_mut() = Body::from_stream(pieces);
+    request.headers_mut().insert("transfer-encoding", HeaderValue::from_static("chunked"));
     assert_eq!(text(ask(target("pods", None, false), request).await).await, "GET /search by http: a query");
 }
 
