@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::context::Context;
 use crate::error;
+use crate::kinds::value::{items, text};
 use crate::validation::field::{Causes, FieldPath};
 
 /// Paths of lists and maps, each with the most entries that it may have. A path through a list counts the entries of all its items.
@@ -41,6 +42,8 @@ const AFFINITY: Bounds =
     &[("requiredDuringSchedulingIgnoredDuringExecution", 64), ("preferredDuringSchedulingIgnoredDuringExecution", 64)];
 const SERVICE: Bounds = &[("ports", 1_000), ("externalIPs", 256), ("loadBalancerSourceRanges", 1_000)];
 const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
+/// The bytes of all CEL expressions of one claim. Validation compiles each of them.
+const SELECTOR_BYTES_MAX: usize = 32 << 10;
 
 /// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
@@ -68,6 +71,8 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         ("apps" | "batch", _) | ("", "replicationcontrollers") => check_pod("spec.template.spec", check),
         ("", "services") => check(&["spec"], SERVICE),
         ("networking.k8s.io", "ingresses") => check(&["spec"], INGRESS),
+        ("resource.k8s.io", "resourceclaims") => check_claim("spec", object, old, &mut causes),
+        ("resource.k8s.io", "resourceclaimtemplates") => check_claim("spec.spec", object, old, &mut causes),
         _ => {}
     }
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
@@ -94,6 +99,22 @@ fn check_pod(spec: &str, mut check: impl FnMut(&[&str], Bounds)) {
     }
 }
 
+fn check_claim(spec: &str, object: &Value, old: Option<&Value>, causes: &mut Causes) {
+    let bytes = |claim: &Value| -> usize {
+        let devices = &spec.split('.').fold(claim, |value, name| &value[name])["devices"];
+        items(devices, "requests")
+            .iter()
+            .flat_map(|request| items(request, "firstAvailable").iter().chain(request.get("exactly")))
+            .flat_map(|request| items(request, "selectors"))
+            .map(|selector| text(&selector["cel"], "expression").len())
+            .sum()
+    };
+    if bytes(object) > old.map_or(0, bytes).max(SELECTOR_BYTES_MAX) {
+        let why = format!("the expressions of all selectors may not be more than {SELECTOR_BYTES_MAX} bytes");
+        causes.forbidden(&FieldPath::new(spec).child("devices.requests"), &why);
+    }
+}
+
 fn count<'a>(value: &Value, mut fields: impl Iterator<Item = &'a str> + Clone) -> usize {
     let all = fields.clone();
     match (value, fields.next()) {
@@ -114,5 +135,23 @@ pub(crate) fn check_keys(value: &Value) -> Result<(), Status> {
         }
         Value::Object(map) => map.values().try_for_each(check_keys),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_selectors_of_a_claim_share_one_bound() {
+        for (extra, is_update, refusals) in [(0, false, 0), (1, false, 1), (1, true, 0)] {
+            let half = json!({"selectors": [{"cel": {"expression": "x".repeat(SELECTOR_BYTES_MAX / 2 + extra)}}]});
+            let claim = json!({"spec": {"devices": {"requests": [{"exactly": half}, {"firstAvailable": [half]}]}}});
+            let mut causes = Causes::new();
+            check_claim("spec", &claim, is_update.then_some(&claim), &mut causes);
+            assert_eq!(causes.len(), refusals);
+        }
     }
 }

@@ -48,6 +48,7 @@ pub struct Env {
     composed: Option<Composed>,
     has_initialisers: bool,
     has_bind: bool,
+    defers_costly_patterns: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -99,6 +100,12 @@ impl Env {
     #[must_use]
     pub fn with_bind(self) -> Self {
         Self { has_bind: true, ..self }
+    }
+
+    /// Leaves the check of a pattern with wide classes to the evaluation, which has a budget. For expressions of untrusted users.
+    #[must_use]
+    pub fn deferring_costly_patterns(self) -> Self {
+        Self { defers_costly_patterns: true, ..self }
     }
 
     /// Declares `variables`, without a field until [`Env::compose`] adds one.

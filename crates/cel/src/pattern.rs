@@ -142,8 +142,10 @@ fn translate(mut rest: &str) -> Result<String, &'static str> {
                 // Nothing reads a group's name, and Go allows names that `regex` refuses.
                 let name = rest.strip_prefix("?P<").or(rest.strip_prefix("?<"));
                 let after = name.map(|name| name.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_'));
-                rest = after.and_then(|after| after.strip_prefix('>')).unwrap_or(rest);
-                out.push('(');
+                let body = after.and_then(|after| after.strip_prefix('>'));
+                rest = body.unwrap_or(rest);
+                // After a bare bracket, a `?` behind a dropped name or an empty quotation would set flags that nothing has weighed.
+                out.push_str(if flags.is_none() || body.is_some() { "(?:" } else { "(" });
             }
             '{' => {
                 let counts = &rest[..rest.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b',').count()];

@@ -215,3 +215,19 @@ fn no_beginning_of_an_expression_panics() {
         }
     }
 }
+
+#[test]
+fn a_pattern_cannot_hide_its_flags() {
+    for source in [r"(\Q\E?i)a", "(?P<n>?i)a"] {
+        assert!(Pattern::new(source).unwrap_err().contains("missing argument"), "{source}");
+    }
+    assert!(Pattern::new("^(?i)(?P<n>a)(b|c)+()$").unwrap().is_match("ABC"));
+}
+
+#[test]
+fn only_a_costly_pattern_is_left_to_the_evaluation() {
+    let env = Env::new().deferring_costly_patterns();
+    assert!(env.compile("'a'.matches('(')").is_err());
+    let program = env.compile(r"'a'.matches(r'(\pL')").unwrap();
+    assert!(program.eval(&[], &mut { BUDGET }).is_err());
+}

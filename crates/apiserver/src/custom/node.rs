@@ -242,10 +242,13 @@ impl Node {
             }
             (Value::Array(list), Some(element)) => {
                 let old = old.and_then(Value::as_array).filter(|_| matches!(self.list_type, ListType::Map(_)));
-                let old: Option<BTreeMap<_, _>> =
-                    old.map(|old| old.iter().map(|item| (self.identity(item), item)).collect());
+                // An old item is the counterpart of one new item only, or each repetition of its key would read it again.
+                let mut unpaired: BTreeMap<Vec<u8>, Vec<&Value>> = BTreeMap::new();
+                for item in old.into_iter().flatten().rev() {
+                    unpaired.entry(self.identity(item)).or_default().push(item);
+                }
                 for (index, item) in list.iter().enumerate() {
-                    let old = old.as_ref().and_then(|old| old.get(&self.identity(item)).copied());
+                    let old = old.and_then(|_| unpaired.get_mut(&self.identity(item))?.pop());
                     visit(element, item, old, &Place::Index(at, index));
                 }
             }
@@ -289,5 +292,27 @@ impl Place<'_> {
             Self::Field(parent, name) | Self::Key(parent, name) => format!("{}.{name}", parent.dotted()),
             Self::Index(parent, index) => format!("{}[{index}]", parent.dotted()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_old_item_is_the_counterpart_of_one_new_item() {
+        let node = Node::of(&json!({
+            "type": "array", "items": {"type": "object"},
+            "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"],
+        }));
+        let old = json!([{"k": "a", "v": 1}, {"k": "a", "v": 2}]);
+        let new = json!([{"k": "a"}, {"k": "a"}, {"k": "a"}]);
+        let mut found = Vec::new();
+        node.each_child(&new, Some(&old), &Place::Root, &mut |_, _, old, _| {
+            found.push(old.and_then(|old| old["v"].as_i64()));
+        });
+        assert_eq!(found, [Some(1), Some(2), None]);
     }
 }

@@ -62,7 +62,8 @@ fn check_expression(expression: &Value, path: &FieldPath, causes: &mut Causes) {
             ("attributes", by_domain(Type::DYN)),
             ("capacity", by_domain(Type::QUANTITY)),
         ];
-        Env::new().with_bind().variable("device", Type::object("kubernetes.DRADevice", fields))
+        let device = Type::object("kubernetes.DRADevice", fields);
+        Env::new().with_bind().deferring_costly_patterns().variable("device", device)
     });
     let source = expression.as_str().unwrap_or_default();
     if source.len() > TEXT_MAX {

@@ -77,9 +77,15 @@ impl Display for Shown {
     }
 }
 
+/// Further causes are only counted: a cause can have fifty times the size of the key that it is about.
+const KEPT_MAX: usize = 2_000;
+
 /// Collects what is wrong, in the order in which it is found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Causes(Vec<Cause>);
+pub struct Causes {
+    kept: Vec<Cause>,
+    dropped: usize,
+}
 
 impl Causes {
     /// Nothing is wrong yet.
@@ -180,27 +186,34 @@ impl Causes {
 
     /// Adds a cause that is worded already.
     pub fn add(&mut self, cause: Cause) {
-        self.0.push(cause);
+        if self.kept.len() < KEPT_MAX {
+            self.kept.push(cause);
+        } else {
+            self.dropped += 1;
+        }
     }
 
     /// Adds what another check found.
     pub fn extend(&mut self, other: Self) {
-        self.0.extend(other.0);
+        self.dropped += other.dropped;
+        for cause in other.kept {
+            self.add(cause);
+        }
     }
 
     /// Whether nothing is wrong.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.kept.is_empty()
     }
 
     /// How much is wrong.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.kept.len() + self.dropped
     }
 
     /// The causes, for a status.
     pub fn into_vec(self) -> Vec<Cause> {
-        self.0
+        self.kept
     }
 
     fn push(&mut self, reason: &str, mut message: String, path: &FieldPath, why: &str) {
@@ -208,7 +221,7 @@ impl Causes {
             message.push_str(": ");
             message.push_str(why);
         }
-        self.0.push(Cause { reason: reason.to_owned(), message, field: path.to_string() });
+        self.add(Cause { reason: reason.to_owned(), message, field: path.to_string() });
     }
 }
 
@@ -265,6 +278,16 @@ mod tests {
             ]
         );
         assert_eq!(path.to_string(), "spec.ports[1].name");
+    }
+
+    #[test]
+    fn causes_beyond_the_bound_are_only_counted() {
+        let mut causes = Causes::new();
+        for _ in 0..=KEPT_MAX {
+            causes.required(&FieldPath::new("spec"), "");
+        }
+        assert_eq!(causes.len(), KEPT_MAX + 1);
+        assert_eq!(causes.into_vec().len(), KEPT_MAX);
     }
 
     #[test]

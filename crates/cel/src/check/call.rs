@@ -12,7 +12,7 @@ use crate::library::{self, Function, printf};
 use crate::meter::{Fault, Meter};
 use crate::node::{Access, Literal, Node};
 use crate::parse::{Expr, Form};
-use crate::pattern::WEIGHT_MAX;
+use crate::pattern::{WEIGHT_MAX, weight_of_text};
 use crate::value::Val;
 use crate::{Pattern, Type};
 
@@ -83,6 +83,9 @@ impl<'e> Checker<'e> {
         match (name, operands) {
             ("matches" | "find" | "findAll", [_, Checked { node: Node::Literal(literal), .. }, ..]) => {
                 let Literal::String(source) = literal else { return };
+                if self.env.defers_costly_patterns && weight_of_text(source) > source.len() {
+                    return;
+                }
                 if self.pattern_weight > WEIGHT_MAX {
                     self.bad_constant = Some("the regular expressions are too large".into());
                     return;

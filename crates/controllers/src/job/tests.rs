@@ -193,3 +193,10 @@ fn a_finished_job_is_deleted_after_its_time_to_live() {
     pass(&mut h, 1);
     assert!(h.world.log.contains("delete Job/j"));
 }
+
+#[test]
+fn a_job_creates_no_pod_that_its_selector_excludes() {
+    let expressions = json!([{"key": INDEX, "operator": "DoesNotExist"}]);
+    let h = job(&format!("{INDEXED} spec.selector.matchExpressions={expressions}"));
+    assert!(running(&h).is_empty());
+}
