@@ -14,7 +14,7 @@ mod verdict;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::resources::{JOB, JOBS, PODS};
+use coracle_api::resources::{JOB, JOBS, NAMESPACES, PODS};
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Rng, Timestamp};
 use coracle_store::View;
@@ -65,7 +65,7 @@ impl Controller for JobController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of(JOBS, keys_of_job), Watch::of(PODS, keys_of_pod)]
+        vec![Watch::of(JOBS, keys_of_job), Watch::of(PODS, keys_of_pod), Watch::of(NAMESPACES, keys_of_namespace)]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -138,8 +138,26 @@ fn is_counting(view: &View, job: &Uid) -> bool {
 fn is_abandoned(view: &View, pod: &Object) -> bool {
     is_tracked(pod)
         && pod.metadata().controller().is_none_or(|owner| {
-            owner.kind == "Job" && owner.api_version == "batch/v1" && !is_counting(view, &owner.uid)
+            owner.kind == "Job"
+                && owner.api_version == "batch/v1"
+                && (!is_counting(view, &owner.uid) || goes_with_namespace(view, pod))
         })
+}
+
+/// A namespace deletes its Jobs after its pods and admits no new pod, so a pod that waited for its replacement would stay forever.
+fn goes_with_namespace(view: &View, pod: &Object) -> bool {
+    pod.metadata().deletion_timestamp.is_some()
+        && view
+            .object(&ObjectKey::new(NAMESPACES, "", &pod.key().namespace))
+            .is_some_and(|namespace| namespace.metadata().deletion_timestamp.is_some())
+}
+
+fn keys_of_namespace(view: &View, namespace: &Object) -> Vec<ObjectKey> {
+    if namespace.metadata().deletion_timestamp.is_none() {
+        return Vec::new();
+    }
+    let pods = view.list(&PODS, Some(&namespace.key().name));
+    pods.filter(|pod| is_abandoned(view, pod)).map(|pod| pod.key().clone()).collect()
 }
 
 fn keys_of_job(view: &View, job: &Object) -> Vec<ObjectKey> {

@@ -78,7 +78,7 @@ impl Display for Shown {
 }
 
 /// Further causes are only counted: a cause can have fifty times the size of the key that it is about.
-const KEPT_MAX: usize = 2_000;
+pub(crate) const KEPT_MAX: usize = 2_000;
 
 /// Collects what is wrong, in the order in which it is found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

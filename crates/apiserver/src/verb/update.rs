@@ -89,7 +89,10 @@ pub(crate) fn propose_from(
     if !causes.is_empty() && context.custom.is_none() {
         // What was stored under other rules can still be changed, and deleted. A custom resource ratchets by its schema.
         let stored = strategy.validate(&before, Some(&before), subresource);
-        causes.retain(|cause| !stored.contains(cause));
+        // A full list may hide a new cause behind the old ones.
+        if causes.len() < crate::validation::field::KEPT_MAX {
+            causes.retain(|cause| !stored.contains(cause));
+        }
     }
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, &context.path.name, causes));

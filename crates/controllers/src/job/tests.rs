@@ -200,3 +200,14 @@ fn a_job_creates_no_pod_that_its_selector_excludes() {
     let h = job(&format!("{INDEXED} spec.selector.matchExpressions={expressions}"));
     assert!(running(&h).is_empty());
 }
+
+#[test]
+fn a_pod_that_waits_for_its_replacement_does_not_hold_a_deleted_namespace() {
+    let mut h = job("spec.completionMode=Indexed spec.backoffLimitPerIndex=3");
+    let pod = running(&h).remove(0);
+    exit(&mut h, "j", 1);
+    change(&mut h, &format!("{pod} going=true"));
+    assert!(h.world.view().list(&PODS, None).any(|pod| is_tracked(pod)));
+    change(&mut h, &format!("namespace/{} going=true", key_of(&pod).namespace));
+    assert!(!h.world.view().list(&PODS, None).any(|pod| is_tracked(pod)));
+}
