@@ -93,7 +93,10 @@ fn events(cluster: &User, pod: &str) -> String {
         let text = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
         format!("{} {}: {}\n", text("type"), text("reason"), text("message"))
     };
-    list["items"].as_array().expect("a list has items").iter().map(line).collect()
+    let mut events: Vec<&Value> = list["items"].as_array().expect("a list has items").iter().collect();
+    // The scheduler and the node write independently, so only the node's Events have an order.
+    events.sort_by_key(|event| event["reason"] != "Scheduled");
+    events.into_iter().map(line).collect()
 }
 
 /// The same once this text is in them: they are written behind what they tell of.
@@ -101,7 +104,11 @@ fn events(cluster: &User, pod: &str) -> String {
 fn events_until(cluster: &User, pod: &str, text: &str) -> String {
     eventually(&format!("the Events of {pod} tell of {text}"), || {
         let events = events(cluster, pod);
-        if events.contains(text) { Ok(events) } else { Err(events) }
+        if events.contains(text) && (events.contains("Scheduled:") || text == "FailedScheduling") {
+            Ok(events)
+        } else {
+            Err(events)
+        }
     })
 }
 
