@@ -18,10 +18,10 @@ const CAUGHT: [(Mutation, u64); 13] = [
     (Mutation::LostWatchEvent, 1),
     (Mutation::RevisionReused, 6),
     (Mutation::ForwardedTwice, 3),
-    (Mutation::VoteForgotten, 6),
+    (Mutation::VoteForgotten, 25),
     (Mutation::HalfSnapshot, 1),
     (Mutation::OldLeaderActs, 4),
-    (Mutation::ReadyAtOnce, 1),
+    (Mutation::ReadyAtOnce, 3),
 ];
 
 /// How many seeds from the recorded one on are tried: a change of what is drawn moves it.
