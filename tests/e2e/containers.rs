@@ -232,7 +232,7 @@ fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
         create(&cluster, &pod(&name(number), "echo first; printf last", &json!({"restartPolicy": "Never"}), &terminal));
     }
     for number in 0..PODS {
-        // Who follows from the start hears the same as who asks after the end.
+        // A client that follows from the start gets the same as one that asks after the end.
         wait(&cluster, &name(number), "has begun", |status| !phase(status, "Pending"));
         let followed = cluster.kubectl(&format!("logs -f {}", name(number)));
         wait(&cluster, &name(number), "has succeeded", |status| phase(status, "Succeeded"));

@@ -1,4 +1,4 @@
-//! Admission of `externalIPs`: whoever may write a Service can take the traffic of any address by naming it there (CVE-2020-8554). A setting
+//! Admission of `externalIPs`: a writer of Services can take the traffic of any address by naming it there (CVE-2020-8554). A setting
 //! of the cluster refuses new ones.
 //!
 //! Source of the rule and its text: Kubernetes' admission plugin `DenyServiceExternalIPs`.

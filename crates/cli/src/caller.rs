@@ -1,4 +1,4 @@
-//! Who is meant by "the user" under `sudo`: the one who called it, and who goes on with plain commands. The cluster and its data are root's.
+//! Under `sudo`, the user is its caller, whose later commands run without it. The cluster and its data are root's.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ pub(crate) fn home() -> Option<PathBuf> {
     dirs::home_dir()
 }
 
-/// Root's home, where this process is root for somebody else: `sudo` may leave that user's `HOME` as it is, and data of root's in there would
+/// Root's home, where this process is root for another user: `sudo` may leave that user's `HOME` as it is, and data of root's in there would
 /// be in the user's way.
 #[cfg(unix)]
 pub(crate) fn home_of_root() -> Option<PathBuf> {

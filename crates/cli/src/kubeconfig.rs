@@ -91,7 +91,7 @@ fn is_running(pid: u32) -> bool {
     }
 }
 
-/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that of who called it.
+/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that of its caller.
 pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = named {
         return Ok(path.to_owned());
@@ -483,7 +483,7 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let mut unfinished = target.clone().into_os_string();
     unfinished.push(".coracle-unfinished");
     let unfinished = PathBuf::from(unfinished);
-    // What lies there is left of a process that was killed, or a link that somebody else put there: it is not written to.
+    // What lies there is left of a process that was killed, or a link of another user: it is not written to.
     let _ = fs::remove_file(&unfinished);
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);

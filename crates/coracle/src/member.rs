@@ -58,7 +58,7 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
 
 /// What the members of a process share.
 pub(crate) struct Site {
-    /// Who changes the host's network for them.
+    /// The process or helper that changes the host's network for them.
     #[cfg(target_os = "linux")]
     pub(crate) hands: Arc<Hands>,
     pub(crate) settings: ClusterBuilder,

@@ -81,7 +81,7 @@ impl Peers {
         self.network.get()
     }
 
-    /// The list of members is this now, and so is who is in consensus' group.
+    /// The list of members is this now, and so is Raft's configuration.
     pub(crate) fn list(&self, records: Vec<MemberRecord>, group: &Membership) {
         if let Some(network) = self.network.get() {
             network.roster.update(records);

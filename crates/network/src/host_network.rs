@@ -80,7 +80,7 @@ pub async fn leave_alone(plane: Arc<DataPlane>) {
 #[derive(Debug)]
 struct HostNetwork {
     plane: Arc<DataPlane>,
-    /// Who changes the network.
+    /// The process or helper that changes the network.
     hands: Arc<Hands>,
     /// Where datagrams for addresses with a port of their own come in.
     known: Known,
@@ -107,7 +107,7 @@ impl HostNetwork {
 
     /// Has the network until the member stops (`Ok`) or it cannot be had.
     async fn try_hold(&mut self) -> Result<(), Refusal> {
-        // No helper is started in vain, and nobody has the lock who may turn out to be of no use.
+        // No helper is started in vain, and a process without a working helper does not hold the lock.
         drop(acquire()?);
         let ready = tokio::select! {
             ready = self.hands.ready() => ready,

@@ -95,7 +95,7 @@ async fn carry(docker: Docker, id: String, attached: AttachContainerResults, str
                 LogOutput::StdErr { message } => {
                     tracing::warn!("the host network's helper: {}", String::from_utf8_lossy(&message).trim_end());
                 }
-                // Who does not listen any more has closed its input, too.
+                // A process that does not listen any more has closed its input, too.
                 LogOutput::StdOut { message } => _ = said.write_all(&message).await,
                 LogOutput::StdIn { .. } | LogOutput::Console { .. } => {}
             }

@@ -140,7 +140,7 @@ fn is_refusal(error: &str) -> bool {
         .any(|word| error.contains(word))
 }
 
-/// Whether a registry does not know an image, as far as it tells somebody whom it did not let in.
+/// Whether a registry does not know an image, as far as it tells a client that it refused.
 fn is_unknown(error: &str) -> bool {
     is_refusal(error) || ["not found", "manifest unknown", "name unknown"].iter().any(|words| error.contains(words))
 }

@@ -113,7 +113,7 @@ impl Reader {
         Self { heard: until.map(|until| Heard { until, ..Heard::default() }), tty, failures: 0 }
     }
 
-    /// Reads as long as Docker gives something. Who follows waits for what the container will write.
+    /// Reads as long as Docker gives something. A following reader waits for what the container will write.
     async fn read(&mut self, shared: &Arc<Shared>, id: &ContainerId, tracked: &Tracked, follows: bool) -> Left {
         let client = shared.engine.connected().await;
         let (docker, since) = (tracked.docker.as_str(), self.since());

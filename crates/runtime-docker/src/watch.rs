@@ -19,7 +19,7 @@ use crate::engine::{is_missing, pause, sentence};
 use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
-/// How long the end of a container waits for the rest of its output to be read: who follows the log hears nothing after the end.
+/// How long the end of a container waits for the rest of its output to be read: a following client hears nothing after the end.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
 /// What is said of a container that somebody else removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";

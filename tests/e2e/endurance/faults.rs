@@ -15,7 +15,7 @@ use super::{NAMES, say};
 const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
 /// How long it is quiet between two of these, in seconds.
 const QUIET: std::ops::RangeInclusive<u64> = 3..=20;
-/// How long it may take until somebody leads while all members run.
+/// How long it may take until a member leads while all members run.
 const ELECTION: Duration = Duration::from_mins(1);
 /// How often the processes are looked at.
 const LOOK: Duration = Duration::from_millis(250);

@@ -179,7 +179,7 @@ impl Members {
         (0..3).rev().try_for_each(|place| self.stop(place))
     }
 
-    /// Leaves the files of all of them for who looks for the reason; where they are.
+    /// Leaves the files of all of them for a later diagnosis; where they are.
     pub(super) fn keep_files(&mut self) -> String {
         let paths = self.clusters.iter_mut().map(|cluster| cluster.keep_files().display().to_string());
         paths.collect::<Vec<_>>().join(", ")

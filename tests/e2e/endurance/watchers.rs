@@ -15,7 +15,7 @@ use super::writers::collection;
 
 /// The longest that a watch goes through one member, in seconds.
 const SECONDS_MAX: u64 = 60;
-/// Somebody writes all the time: a watch that is silent for so long goes through a member that sleeps, or is alone.
+/// The writers never rest for long: a watch that is silent for so long goes through a member that sleeps, or is alone.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// What was told may be forgotten after five minutes. A client that heard of a revision within this time must be able to go on behind it.
 const KEPT: Duration = Duration::from_mins(2);
@@ -30,7 +30,7 @@ const AGAIN: Duration = Duration::from_millis(200);
 pub(super) struct Watcher {
     shared: Arc<Shared>,
     rng: Rng,
-    /// Revisions that were acknowledged to who wrote them.
+    /// Revisions that were acknowledged to their writers.
     written: UnboundedReceiver<u64>,
     /// Where its last list was.
     begin: u64,

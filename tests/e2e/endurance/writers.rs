@@ -63,7 +63,7 @@ pub(super) struct Writer {
     names: u64,
     count: u64,
     items: Vec<Item>,
-    /// Who has to hear of each acknowledged revision.
+    /// The watchers that have to hear of each acknowledged revision.
     watchers: Vec<UnboundedSender<u64>>,
 }
 
@@ -272,7 +272,7 @@ impl Writer {
         item.written = Some(written);
         item.open.clear();
         for watcher in &self.watchers {
-            // Who watches no more wants to know nothing.
+            // A watcher that has ended needs no revision.
             let _ = watcher.send(written.revision);
         }
     }

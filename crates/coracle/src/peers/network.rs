@@ -266,7 +266,7 @@ impl Network {
                     }
                     return Ok(member);
                 }
-                // Who answers is another member, or none of this cluster.
+                // The peer is another member, or none of this cluster.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     why = "no member of this cluster answers there".into();
                 }

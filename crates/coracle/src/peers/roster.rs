@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
 pub(crate) struct Roster {
     records: RwLock<BTreeMap<MemberId, MemberRecord>>,
     hints: RwLock<BTreeMap<MemberId, Vec<String>>>,
-    /// Who is in consensus' group; `None` until this member's log has said it.
+    /// The members of Raft's configuration; `None` until this member's log has said it.
     group: RwLock<Option<Vec<MemberId>>>,
     /// Tells of every change of the list and of the group.
     changed: watch::Sender<()>,

@@ -135,7 +135,7 @@ impl ControlPlane {
     /// Brings what waits on its way.
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.pending.is_empty() && self.raft.disk_hangs(now) {
-            // Nothing could be answered: who waits here can try another member, and nobody's memory is held meanwhile.
+            // Nothing could be answered: the clients can try another member, and their requests hold no memory meanwhile.
             self.give_up_waiting(&Settled::Busy, out);
         }
         if self.leading.is_some() {

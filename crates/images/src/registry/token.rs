@@ -1,6 +1,6 @@
-//! Tokens: what registries take in the place of a password, and who gives them out.
+//! Tokens: what registries take in the place of a password, and the servers that issue them.
 //!
-//! A registry says where there are some when it refuses a request. Whoever has a password, or nothing, asks there for a token. An identity
+//! A registry says where there are some when it refuses a request. A client with or without a password asks there for a token. An identity
 //! token, which `docker login` keeps where users sign in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good
 //! for one repository and a few minutes.
 
@@ -30,7 +30,7 @@ pub(super) enum Wanted {
     Password,
 }
 
-/// Who gives out a registry's tokens, as the registry says.
+/// The server that issues a registry's tokens, as the registry says.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Realm {
     url: Url,
@@ -126,7 +126,7 @@ impl Realm {
 }
 
 impl Registries {
-    /// A user as the registry takes them: who has an identity token is given another for this image and these actions (`pull`, `push,pull`).
+    /// A user as the registry takes them: an identity token is exchanged for a token for this image and these actions (`pull`, `push,pull`).
     ///
     /// The client of registries sends a password wherever the registry says. So it is looked first where that is.
     pub(super) async fn admit(

@@ -1,4 +1,4 @@
-//! A user at a registry, who shows it what it wants to see whenever it asks for that.
+//! A user at a registry. The client authenticates whenever the registry challenges a request.
 //!
 //! Most registries say at `/v2/` what they want, where their client asks first. Others leave that open to everybody and refuse a manifest or
 //! a blob. Every refusal is therefore answered.

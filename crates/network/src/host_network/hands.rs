@@ -1,4 +1,4 @@
-//! Who changes the host's network: this process, where it may, or a helper that may and that this process asks.
+//! Changes of the host's network: this process makes them where it has the privilege, and else asks a helper.
 //!
 //! The same code does the work in both cases ([`Work`]). A helper reads orders from its input and answers each on its output. It ends with
 //! its input, and then takes away what it has made: so nothing is left behind a process that was killed.
@@ -98,7 +98,7 @@ pub trait Helpers: Debug + Send + Sync {
     fn start(&self) -> Starting;
 }
 
-/// Who changes the host's network for the members of this process.
+/// The process or helper that changes the host's network for the members of this process.
 #[derive(Debug)]
 pub struct Hands {
     /// This process may do it itself.
@@ -118,12 +118,12 @@ impl Hands {
         Self { own, work: Work::default(), helpers, helper: tokio::sync::Mutex::default(), missing }
     }
 
-    /// Why nobody can change the host's network for this process, as a sentence; `None` where somebody can.
+    /// Why neither this process nor a helper can change the host's network, as a sentence; `None` where one can.
     pub fn missing(&self) -> Option<String> {
         self.missing.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Has somebody there who can change the network: starts a helper where it takes one and none runs.
+    /// Prepares for changes of the network: starts a helper where it takes one and none runs.
     ///
     /// # Errors
     ///
@@ -177,7 +177,7 @@ fn no_privilege() -> String {
     "it takes root (CAP_NET_ADMIN) to lead containers and this machine to Services and pods by their addresses".into()
 }
 
-/// An order, and who waits for its answer.
+/// An order, and the channel for its answer.
 type Asked = (Order, oneshot::Sender<Result<String, String>>);
 
 /// A helper that runs.
@@ -327,7 +327,7 @@ impl Made {
         }
     }
 
-    /// Takes it away, whoever has the host's network.
+    /// Takes it away, whichever process has the host's network.
     async fn take_away(self, work: &Work) {
         for order in self.routes.into_iter().map(Order::Leave).chain(self.table.then_some(Order::Remove)) {
             if let Err(error) = work.carry_out(order).await {

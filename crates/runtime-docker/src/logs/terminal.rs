@@ -60,7 +60,7 @@ async fn next(mut state: State) -> Result<Option<(Bytes, State)>, Error> {
 async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    // It ends with the answer, or with whoever reads that.
+    // It ends with the answer, or with the answer's reader.
     tokio::spawn(connection);
     let request = Request::get(path).header(hyper::header::HOST, "docker").body(Empty::<Bytes>::new())?;
     let response = sender.send_request(request).await?;
