@@ -53,7 +53,8 @@ async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
 
 /// The administrator's client that sends each request once. By default kube repeats a write after 504, and may then meet its own first try.
 pub(crate) async fn connect_without_retries(kubeconfig: &Path) -> Client {
-    let config = Config { default_retry: false, ..config(kubeconfig, Token::Admin).await };
+    let mut config = config(kubeconfig, Token::Admin).await;
+    config.default_retry = false;
     Client::try_from(config).expect("a client is made")
 }
 
