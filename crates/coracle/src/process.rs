@@ -380,12 +380,21 @@ impl Process {
             settled = tokio::time::timeout_at(deadline, settled) => settled,
             why = self.standing.quorum.lost() => return Err(quorum::unknown(&why)),
         };
-        match settled {
-            Ok(Ok(Settled::Applied(outcome))) => Ok(Some(outcome)),
-            Ok(Ok(Settled::NotLeader)) => Ok(None),
-            Ok(Ok(Settled::Busy)) => Err(busy()),
-            Ok(Err(_)) => Err(stopping()),
-            Ok(Ok(Settled::Unknown)) | Err(_) => Err(timed_out()),
+        outcome(settled.map_err(|_| timed_out())?)
+    }
+}
+
+/// Translates the brain's answer. A 503 promises that nothing was written, and client-go sends the request again.
+fn outcome(settled: Result<Settled, oneshot::error::RecvError>) -> Result<Option<Result<Applied, Refused>>, Status> {
+    match settled {
+        Ok(Settled::Applied(outcome)) => Ok(Some(outcome)),
+        Ok(Settled::NotLeader) => Ok(None),
+        Ok(Settled::Busy) => Err(busy()),
+        Ok(Settled::Unknown) => Err(timed_out()),
+        // The brain ended while it held the transaction. The other members may still commit it.
+        Err(_) => {
+            let message = "the server is shutting down; read the object to see whether the change was made";
+            Err(Status::failure(504, Some(Reason::Timeout), message))
         }
     }
 }
@@ -410,4 +419,18 @@ fn unavailable(message: &str) -> Status {
     let mut status = Status::failure(503, Some(Reason::ServiceUnavailable), message);
     status.details = Some(coracle_api::StatusDetails { retry_after_seconds: 1, ..Default::default() });
     status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_that_a_stopping_member_has_taken_is_not_offered_a_retry() {
+        let (reply, settled) = oneshot::channel();
+        drop(reply);
+        let status = outcome(settled.blocking_recv()).expect_err("the brain has ended");
+        assert_eq!(status.code, 504);
+        assert!(status.details.is_none());
+    }
 }
