@@ -1,6 +1,6 @@
 //! Measures a cluster in this process against its targets: `cargo bench -p coracle-benches [-- PART..]`.
 //!
-//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, members (or members-writes, members-idle, members-catch-up,
+//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, jobs, members (or members-writes, members-idle, members-catch-up,
 //! members-failover), network (or network-proxy, network-dns, network-services), containers (or containers-start, containers-many,
 //! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-density, wasm-cpu, wasm-hostile, wasm-shares); all of them without an argument.
 //! Times are real, on this machine as it is now: the figures of a busy one are worse, the CPU times less so.
@@ -8,7 +8,7 @@
 use std::process::ExitCode;
 
 use coracle_benches::{
-    Report, access, client, containers, cpu, definitions, deletions, deployment, lists, members, network, scheduling,
+    Report, access, client, containers, cpu, definitions, deletions, deployment, jobs, lists, members, network, scheduling,
     start, tunnel, wasm, writes,
 };
 
@@ -52,6 +52,9 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if wanted("writes") {
             writes::measure(&mut report).await?;
         }
+        if wanted("jobs") {
+ jobs::measure(&mut report).await?;
+}
         if wanted("lists") {
             lists::measure(&mut report).await?;
         }

@@ -24,9 +24,9 @@ use crate::{Report, Target, tunnel};
 pub const PARTS: [&str; 3] = ["containers-start", "containers-many", "containers-tunnel"];
 
 pub(crate) const SOCKET: &str = "/var/run/docker.sock";
-const IMAGE: &str = "coracle.bench/busybox:1";
+pub(crate) const IMAGE: &str = "coracle.bench/busybox:1";
 /// What finds the bench's own containers and network.
-const OURS: &str = "label=coracle.bench=yes";
+pub(crate) const OURS: &str = "label=coracle.bench=yes";
 const BUSYBOX: &str = "/bin/busybox";
 pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/default/pods";
 const STARTS: usize = 20;
@@ -61,7 +61,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
 }
 
 /// A member whose node asks the Engine at this socket, and the filter that finds what it has there.
-fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Member, String)> {
+pub(crate) fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Member, String)> {
     network()?;
     let extras = Extras { docker: Some(socket.to_owned()), ..Extras::default() };
     let member = Member::start(directory, free_address()?, None, &extras)?;
@@ -70,7 +70,7 @@ fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Member, String)>
 }
 
 /// The image: busybox with the names that are used of it.
-fn image() -> anyhow::Result<()> {
+pub(crate) fn image() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let bin = folder.path().join("bin");
     std::fs::create_dir(&bin)?;

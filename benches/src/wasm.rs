@@ -17,6 +17,8 @@ mod serving;
 mod shares;
 mod short;
 
+pub(crate) use density::SLEEPS;
+pub(crate) use port::ENDS;
 pub use serving::{ARGUMENT, main};
 
 /// What can be measured of WebAssembly, each by its own name; `wasm` is all of them.

@@ -70,6 +70,7 @@ fn main_status(pod: &Value) -> &Value {
 async fn suite(cluster: &Cluster) {
     a_pod_that_ends_is_over_and_says_how(cluster).await;
     a_container_that_fails_backs_off_and_counts(cluster).await;
+    each_kind_of_workload_runs_its_pod(cluster).await;
     init_containers_come_first(cluster).await;
     a_missing_key_holds_a_container_until_it_is_there(cluster).await;
     an_image_that_cannot_be_had_is_waited_for(cluster).await;
@@ -97,6 +98,23 @@ async fn a_container_that_fails_backs_off_and_counts(cluster: &Cluster) {
     let waiting = waiting.await;
     assert_eq!(main_status(&waiting)["lastState"]["terminated"]["exitCode"], 3);
     assert_eq!(waiting["status"]["phase"], "Running");
+}
+
+async fn each_kind_of_workload_runs_its_pod(cluster: &Cluster) {
+    for (group, kind, count) in [("batch", "Job", "succeeded"), ("apps", "StatefulSet", "readyReplicas"), ("apps", "DaemonSet", "numberReady")] {
+        let name = kind.to_lowercase();
+        let spec = if kind == "Job" {
+            json!({"template": {"spec": {"restartPolicy": "Never", "containers": one(SUCCEEDS)}}})
+        } else {
+            json!({"selector": {"matchLabels": {"app": name}}, "template": {
+                "metadata": {"labels": {"app": name}}, "spec": {"terminationGracePeriodSeconds": 1, "containers": one(RUNS)},
+            }})
+        };
+        let object = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": name}, "spec": spec});
+        cluster.apply(&object.to_string()).await.unwrap();
+        let path = format!("/apis/{group}/v1/namespaces/default/{name}s/{name}");
+        until(cluster, &path, "counted its pod", |found| found["status"][count] == 1).await;
+    }
 }
 
 async fn init_containers_come_first(cluster: &Cluster) {

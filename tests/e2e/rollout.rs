@@ -1,10 +1,11 @@
-//! A rolling update under load: nobody who asks the Service notices it.
+//! Rolling updates: a Service's clients do not notice one, and `kubectl rollout` drives those of each kind.
 
 use crate::harness::{Client, Connections, Embedded, Load};
 use crate::tests;
 
 tests! {
     rolling_from_one_release_to_the_next_under_load_loses_no_request: [Kubectl],
+    kubectl_restarts_lists_and_undoes_the_revisions_of_a_set: [Kubectl],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
@@ -32,5 +33,34 @@ fn rolling_from_one_release_to_the_next_under_load_loses_no_request() {
         assert!(answers.failures.is_empty(), "{answers:?}");
         assert!(answers.first.contains(" v1, "), "{answers:?}");
         assert!(answers.last.contains(" v2, "), "{answers:?}");
+    }
+}
+
+const SET: &str = "
+apiVersion: apps/v1
+kind: KIND
+metadata: {name: s, annotations: {kubernetes.io/change-cause: the first release}}
+spec:
+  selector: {matchLabels: {app: KIND}}
+  template:
+    metadata: {labels: {app: KIND}}
+    spec: {containers: [{name: c, image: 'app:1', ports: [{containerPort: 80}]}]}
+";
+
+fn kubectl_restarts_lists_and_undoes_the_revisions_of_a_set() {
+    let cluster = Embedded::with(|builder, _| builder.nodes(0).fake_nodes(2));
+    for kind in ["StatefulSet", "DaemonSet"] {
+        cluster.apply(&SET.replace("KIND", kind));
+        let rollout = |arguments: &str| cluster.kubectl(&format!("rollout {arguments} {kind}/s"));
+        for step in ["restart", "undo"] {
+            rollout("status --timeout=60s");
+            rollout(step);
+        }
+        rollout("status --timeout=60s");
+        let history = rollout("history");
+        let revisions = history.lines().filter_map(|line| line.strip_suffix("the first release")).map(str::trim);
+        assert!(revisions.eq(["2", "3"]), "{history}");
+        // kubectl compares the bytes of the revision with its own encoding of the template.
+        assert!(rollout("undo --to-revision=3").contains("skipped rollback"));
     }
 }

@@ -100,3 +100,28 @@ fn no_finalizer_outlives_a_deleted_job() {
         assert!(c.list("pods").iter().all(|pod| pod["metadata"]["finalizers"].is_null()));
     }
 }
+
+#[test]
+fn a_job_adopts_its_orphaned_pod_and_releases_one_without_its_labels() {
+    let mut c = job(1, 0, json!({"backoffLimit": 0}));
+    c.run_until(|c| ready_pods(c) == 1);
+    let pod = format!("pod/{}", c.list("pods")[0]["metadata"]["name"].as_str().unwrap());
+    for (removed, is_owned) in [("ownerReferences", true), ("labels", false)] {
+        c.apply(&format!("{pod} metadata.{removed}=null"));
+        c.advance(secs(1));
+        let metadata = c.get(&pod).unwrap()["metadata"].take();
+        assert_eq!([metadata["ownerReferences"].is_array(), metadata["finalizers"].is_array()], [is_owned; 2]);
+    }
+    assert_eq!(until(&mut c, "Complete"), json!([1, null]));
+}
+
+#[test]
+fn a_clients_condition_stays_and_a_time_to_live_of_zero_still_shows_the_end() {
+    let mut c = job(1, 0, json!({"ttlSecondsAfterFinished": 0}));
+    let request = Request::new(Method::Patch, "/apis/batch/v1/namespaces/default/jobs/j/status", UserInfo::default());
+    let patch = json!({"status": {"conditions": [{"type": "Checked", "status": "True"}]}});
+    assert_eq!(c.request(request.content_type("application/merge-patch+json").json(patch)).status, 200);
+    until(&mut c, "Complete");
+    assert_eq!(status(&c)["conditions"][0]["type"], "Checked");
+    c.run_until_within(secs(1), |c| c.get("job/j").is_none());
+}

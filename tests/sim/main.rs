@@ -19,6 +19,7 @@ mod rollouts;
 mod scale;
 mod swarm;
 mod webhooks;
+mod workloads;
 
 use std::time::Duration;
 

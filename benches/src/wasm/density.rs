@@ -33,7 +33,7 @@ const HELLO_IMAGE: &str = "example.com/hello:1";
 const FULL_IMAGE: &str = "example.com/full:1";
 
 /// Sleeps for ever, an hour at a time.
-const SLEEPS: &str = r#"(module
+pub(crate) const SLEEPS: &str = r#"(module
   (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
   (memory (export "memory") 1)
   (func (export "_start")

@@ -34,7 +34,7 @@ const SPEAKS: &str = r#"(module
   (data (i32.const 0) "\08\00\00\00\02\00\00\00x\n")
   (func (export "_start") (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 16)))))"#;
 /// It ends at once.
-pub(super) const ENDS: &str = r#"(module (memory (export "memory") 1) (func (export "_start")))"#;
+pub(crate) const ENDS: &str = r#"(module (memory (export "memory") 1) (func (export "_start")))"#;
 
 /// What a pod hears.
 #[derive(Debug)]

@@ -7,6 +7,7 @@
 
 pub mod apply;
 mod canonical;
+pub mod cron;
 pub mod decode;
 mod endpoint;
 pub mod events;

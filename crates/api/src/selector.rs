@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+pub use self::node::NodeTerm;
+
+mod node;
 mod parse;
 
 /// A selector that cannot be read; the message is what the client is told.
@@ -107,6 +110,12 @@ impl LabelSelector {
             });
         }
         Ok(Self { requirements, nothing: false })
+    }
+
+    /// Reads the `spec.selector` of any workload: a ReplicationController's map of strings, or a `metav1.LabelSelector`.
+    pub fn of_workload(selector: &Value) -> Result<Self, ParseSelectorError> {
+        let is_map = selector.as_object().is_some_and(|fields| fields.values().any(Value::is_string));
+        if is_map { Ok(Self::from_map(selector)) } else { Self::from_value(selector) }
     }
 
     /// Every pair of a map of strings must be there, as in a Service's `spec.selector`.

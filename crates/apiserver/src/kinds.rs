@@ -8,8 +8,10 @@ mod admission_policy;
 mod api_service;
 mod config_map;
 mod controller_revision;
+mod cron_job;
 mod csi;
 pub(crate) mod custom_resource_definition;
+mod daemon_set;
 mod deployment;
 mod descriptions;
 mod device;
@@ -29,6 +31,7 @@ pub(crate) mod pod;
 mod pod_template;
 mod priority_class;
 mod replica_set;
+mod replication_controller;
 mod role;
 mod role_binding;
 mod runtime_class;
@@ -37,12 +40,14 @@ mod secret;
 mod service;
 mod service_account;
 pub(crate) mod signing_request;
+mod stateful_set;
 mod storage_class;
 pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod value;
 mod webhook_configuration;
+mod workload;
 
 use std::sync::{Arc, LazyLock};
 
@@ -75,6 +80,9 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("", "bindings") => once!(scale::binding_rules()),
         ("apps", "controllerrevisions") => once!(controller_revision::rules()),
         ("apps", "deployments") => once!(deployment::rules()),
+        ("apps", "daemonsets") => once!(daemon_set::rules()),
+        ("apps", "statefulsets") => once!(stateful_set::rules()),
+        ("", "replicationcontrollers") => once!(replication_controller::rules()),
         ("apps", "replicasets") => once!(replica_set::rules()),
         ("autoscaling", "scales") => once!(scale::rules()),
         ("admissionregistration.k8s.io", "mutatingadmissionpolicies") => once!(admission_policy::mutating()),
@@ -108,6 +116,7 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         }
         ("rbac.authorization.k8s.io", "roles") => once!(role::rules(role::RoleStrategy::Role)),
         ("scheduling.k8s.io", "priorityclasses") => once!(priority_class::rules()),
+        ("batch", "cronjobs") => once!(cron_job::rules()),
         ("batch", "jobs") => once!(job::rules()),
         ("", "podtemplates") => once!(pod_template::rules()),
         ("networking.k8s.io", "ipaddresses") => once!(addresses::ip_address()),

@@ -13,7 +13,9 @@ mod queue;
 mod workload;
 
 mod cluster_role_aggregation;
+mod cron_job;
 mod custom_resource_definition;
+mod daemon_set;
 mod deployment;
 mod endpoint_slice;
 mod endpoint_slice_mirroring;
@@ -29,6 +31,7 @@ mod replica_set;
 mod service;
 mod service_account;
 mod service_load_balancer;
+mod stateful_set;
 mod taint_eviction;
 mod volume_attributes_class;
 
@@ -41,6 +44,9 @@ pub use cluster_role_aggregation::ClusterRoleAggregationController;
 pub use controller::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch, Watched};
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 pub use custom_resource_definition::{CrdFinalizer, CrdNamingController};
+pub use cron_job::CronJobController;
+pub use daemon_set::DaemonSetController;
+pub use stateful_set::StatefulSetController;
 pub use deployment::DeploymentController;
 pub use endpoint_slice::EndpointSliceController;
 pub use endpoint_slice_mirroring::EndpointSliceMirroringController;
@@ -61,6 +67,8 @@ pub use volume_attributes_class::VolumeAttributesClassProtection;
 
 /// Every controller; `root_ca` is the certificate (PEM) that `kube-root-ca.crt` publishes.
 pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
+    // Each further fork of `rng` itself would move the recorded seeds of the simulation.
+    let mut names = rng.clone().fork();
     vec![
         Box::new(DeploymentController),
         Box::new(ReplicaSetController::new(rng.fork())),
@@ -80,6 +88,10 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(GarbageCollector),
         Box::new(EndpointSliceMirroringController::new(rng.fork())),
         Box::new(JobController::new(rng.fork())),
+        Box::new(CronJobController::default()),
+        Box::new(StatefulSetController::default()),
+        Box::new(DaemonSetController::new(names.fork())),
+        Box::new(ReplicaSetController::of_replication_controllers(names.fork())),
         Box::new(ExpiryController::of_jobs()),
         Box::new(ExpiryController::of_signing_requests()),
         Box::new(VolumeAttributesClassProtection),

@@ -16,7 +16,7 @@ use crate::queue::{Queue, Slot};
 use crate::{Action, Context, Controller, EventRecord, EventType, Failure, Verb, Watch};
 
 /// How many actions of one key are taken at a time: a step that turns them into requests stays under a millisecond.
-const ACTIONS_MAX: usize = 100;
+pub(crate) const ACTIONS_MAX: usize = 100;
 /// How many objects of a resync are looked at in one call, for the same reason.
 const OBJECTS_PER_SLICE: usize = 256;
 

@@ -21,6 +21,20 @@ pub(crate) fn read(view: &View, key: &ObjectKey) -> Option<(Arc<Object>, Arc<Val
     Some((object, value))
 }
 
+/// The value of a label, empty without it.
+pub(crate) fn label<'a>(object: &'a Object, name: &str) -> &'a str {
+    object.metadata().labels.get(name).map_or("", String::as_str)
+}
+
+/// A new object with the labels, the annotations and the spec of a template.
+pub(crate) fn from_template(template: &Value, gvk: &Gvk, name: &str) -> Value {
+    let mut metadata = json!({"name": name});
+    for field in ["labels", "annotations"].into_iter().filter(|field| template["metadata"][field].is_object()) {
+        metadata[field] = template["metadata"][field].clone();
+    }
+    json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": metadata, "spec": template["spec"]})
+}
+
 /// The reference of a managing controller.
 pub(crate) fn controller_reference(owner: &Object, gvk: &Gvk) -> Value {
     json!({
@@ -75,7 +89,7 @@ pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) 
 
 /// `spec.selector`; one that cannot be read matches nothing.
 pub(crate) fn selector_of(value: &Value) -> LabelSelector {
-    LabelSelector::from_value(&value["spec"]["selector"]).unwrap_or_else(|_| LabelSelector::nothing())
+    LabelSelector::of_workload(&value["spec"]["selector"]).unwrap_or_else(|_| LabelSelector::nothing())
 }
 
 /// A merge patch that holds only if the object is as it was read.

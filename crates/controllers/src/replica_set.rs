@@ -1,21 +1,18 @@
-//! ReplicaSets: as many pods as asked for, no more and no fewer.
+//! ReplicaSets and ReplicationControllers: as many pods as asked for, no more and no fewer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
-use coracle_api::resources::{PODS, REPLICA_SET, REPLICA_SETS};
+use coracle_api::{Gvk, ObjectKey};
+use coracle_api::resources::{PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS};
 use coracle_base::Rng;
 
 use crate::object::{number, read};
 use crate::pod::PodEntry;
-use crate::workload::{Batches, REST_PER_POD, Workload, first_to_go, owners_of};
+use crate::workload::{Batches, Hold, min_ready, REST_PER_POD, Workload, first_to_go, owners_of};
 use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
 
-mod hold;
 mod status;
-
-use hold::Hold;
 
 /// The controller's memory of a set between reconciles.
 #[derive(Debug, Default)]
@@ -25,9 +22,12 @@ struct Progress {
     hold: Hold,
 }
 
-/// The ReplicaSet controller.
+/// The controller of ReplicaSets, or of ReplicationControllers.
 #[derive(Debug)]
 pub struct ReplicaSetController {
+    name: &'static str,
+    gvk: Gvk,
+    watches: Vec<Watch>,
     rng: Rng,
     progress: BTreeMap<ObjectKey, Progress>,
 }
@@ -35,17 +35,24 @@ pub struct ReplicaSetController {
 impl ReplicaSetController {
     /// A controller that draws pod names from `rng`.
     pub fn new(rng: Rng) -> Self {
-        Self { rng, progress: BTreeMap::new() }
+        let watches = vec![Watch::own(REPLICA_SETS), Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet"))];
+        Self { name: "replicaset-controller", gvk: REPLICA_SET, watches, rng, progress: BTreeMap::new() }
+    }
+
+    /// The same for ReplicationControllers.
+    pub fn of_replication_controllers(rng: Rng) -> Self {
+        let watches = vec![Watch::own(REPLICATION_CONTROLLERS), Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICATION_CONTROLLERS, "ReplicationController"))];
+        Self { name: "replication-controller", gvk: REPLICATION_CONTROLLER, watches, ..Self::new(rng) }
     }
 }
 
 impl Controller for ReplicaSetController {
     fn name(&self) -> &'static str {
-        "replicaset-controller"
+        self.name
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(REPLICA_SETS), Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet"))]
+        self.watches.clone()
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -54,7 +61,7 @@ impl Controller for ReplicaSetController {
             return Outcome::default();
         };
         let progress = self.progress.entry(key.clone()).or_default();
-        let set = Workload { object: &object, value: &value, gvk: REPLICA_SET, finalizer: None };
+        let set = Workload { object: &object, value: &value, gvk: self.gvk.clone(), finalizer: None };
         let mut actions = Vec::new();
         let pods = set.claim(context.view, &mut actions);
         if !actions.is_empty() {
@@ -114,7 +121,7 @@ fn scale(
         return false;
     }
     if active.len() > wanted {
-        let surplus = first_to_go(context, set.object, status::min_ready(set.value), active, active.len() - wanted);
+        let surplus = first_to_go(context, set.object, min_ready(set.value), active, active.len() - wanted);
         batches.delete(&surplus, actions);
         return true;
     }

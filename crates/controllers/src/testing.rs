@@ -16,13 +16,17 @@ use crate::{Action, Context, Controller, Manager, Patch};
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
 
-const KINDS: [(&str, GroupResource, Gvk); 15] = [
+const KINDS: [(&str, GroupResource, Gvk); 19] = [
     ("clusterrole", r::CLUSTER_ROLES, r::CLUSTER_ROLE),
     ("cm", r::CONFIG_MAPS, r::CONFIG_MAP),
     ("deployment", r::DEPLOYMENTS, r::DEPLOYMENT),
     ("endpoints", r::ENDPOINTS, r::ENDPOINTS_KIND),
     ("slice", r::ENDPOINT_SLICES, r::ENDPOINT_SLICE),
     ("job", r::JOBS, r::JOB),
+    ("cronjob", r::CRON_JOBS, r::CRON_JOB),
+    ("ds", r::DAEMON_SETS, r::DAEMON_SET),
+    ("sts", r::STATEFUL_SETS, r::STATEFUL_SET),
+    ("revision", r::CONTROLLER_REVISIONS, r::CONTROLLER_REVISION),
     ("namespace", r::NAMESPACES, r::NAMESPACE),
     ("node", r::NODES, r::NODE),
     ("pod", r::PODS, r::POD),
@@ -88,7 +92,7 @@ impl World {
             "template": {"metadata": {"labels": {"app": name}}, "spec": {"containers": [{"name": "c", "image": "v1"}]}},
         });
         match &*key.resource.resource {
-            "replicasets" | "deployments" | "jobs" => {
+            "replicasets" | "deployments" | "jobs" | "statefulsets" | "daemonsets" => {
                 value["metadata"]["labels"] = json!({"app": name});
                 value["spec"] = workload;
             }
@@ -439,6 +443,40 @@ impl Harness {
         }
         self.world.now = end;
         self.settle();
+    }
+
+    /// Applies the lines of a fixture at once, and lets the controllers react.
+    #[track_caller]
+    pub(crate) fn change(&mut self, lines: &str) {
+        for line in lines.lines() {
+            self.apply(line);
+        }
+        self.advance(Duration::from_millis(10));
+    }
+
+    /// Makes new pods ready until the controllers create no more.
+    #[track_caller]
+    pub(crate) fn roll_out(&mut self) {
+        self.change("");
+        for _ in 0..ROUNDS_MAX {
+            let mut pods = self.world.names(&r::PODS).into_iter().map(|name| format!("pod/{name}"));
+            let Some(new) = pods.find(|pod| self.world.field(pod, "status.phase") == "null") else { return };
+            self.change(&format!("{new} ready=true"));
+        }
+        panic!("the rollout does not end:\n{}", self.world.log);
+    }
+
+    /// A word for each object of a resource, sorted and without quotes.
+    pub(crate) fn show(&self, resource: &GroupResource, word: impl Fn(&Value) -> String) -> String {
+        let mut words: Vec<String> = self.world.view().list(resource, None).map(|one| word(&one.value(None))).collect();
+        words.sort();
+        words.join(" ").replace('"', "")
+    }
+
+    /// The fields of an object's status. Blanks separate the names, and the values.
+    #[track_caller]
+    pub(crate) fn status(&self, key: &str, fields: &str) -> String {
+        fields.split(' ').map(|field| self.world.field(key, &format!("status.{field}"))).collect::<Vec<_>>().join(" ")
     }
 
     pub(crate) fn observe(&mut self) {

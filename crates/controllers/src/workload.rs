@@ -1,22 +1,27 @@
-//! The parts that all controllers of pods share: adopting and releasing, creating in slow start, deleting by rank.
+//! The parts that all controllers of pods share: adopting and releasing, creating in slow start, deleting by rank, revisions.
 //!
 //! Batches of new pods double while the API server refuses none, so a template that cannot run costs one request at a time.
 //! The Events of created and deleted pods follow in the next reconcile, when the result is known.
 
+mod history;
+mod hold;
 mod rank;
+pub(crate) mod slotted;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_api::resources::PODS;
-use coracle_api::{GroupResource, Gvk, Object, ObjectKey};
+use coracle_api::resources::{POD, PODS, STATEFUL_SET};
+use coracle_api::{GroupResource, Gvk, Metadata, Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::{Value, json};
 
+pub(crate) use self::history::{History, Revision, template_hash};
+pub(crate) use self::hold::Hold;
 pub(crate) use self::rank::first_to_go;
 use crate::object::{
-    controller_key, controller_reference, delete, finalizers, owner_references, patch, selecting, selector_of,
+    controller_key, controller_reference, delete, finalizers, from_template, number, owner_references, patch, selecting, selector_of,
 };
 use crate::pod::PodEntry;
 use crate::{Action, EventRecord, EventType, Failure, Verb};
@@ -38,7 +43,21 @@ pub(crate) fn owners_of(view: &View, pod: &Object, resource: &GroupResource, kin
     if pod.metadata().labels.is_empty() { Vec::new() } else { selecting(view, resource, pod) }
 }
 
-/// An object with `spec.selector` and `spec.template`.
+/// How long a pod has to be ready before it is available.
+pub(crate) fn min_ready(set: &Value) -> Duration {
+    Duration::from_secs(u64::try_from(number(&set["spec"]["minReadySeconds"], 0)).unwrap_or(0))
+}
+
+/// A count, or a percentage of `all` that rounds up or down. `None` for an absent value.
+pub(crate) fn share(value: &Value, all: i64, rounds_up: bool) -> Option<i64> {
+    let Some(text) = value.as_str() else { return value.as_i64() };
+    let percent: i64 = text.trim_end_matches('%').parse().unwrap_or(0);
+    // A count of replicas is an int32, so sums and products of two fit.
+    let hundredths = percent.saturating_mul(all).min(i64::from(i32::MAX) * 100);
+    Some((hundredths + if rounds_up { 99 } else { 0 }).div_euclid(100))
+}
+
+/// An object that owns others. The methods about pods read its `spec.selector` and `spec.template`.
 #[derive(Debug)]
 pub(crate) struct Workload<'a> {
     pub(crate) object: &'a Object,
@@ -51,6 +70,10 @@ pub(crate) struct Workload<'a> {
 impl Workload<'_> {
     /// Its pods, ended and terminating ones too. Adopts matching orphans, and releases pods that no longer match.
     pub(crate) fn claim(&self, view: &View, actions: &mut Vec<Action>) -> Vec<PodEntry> {
+        self.claim_where(view, |_| true, PodEntry::is_active, actions)
+    }
+
+    fn claim_where(&self, view: &View, is_member: impl Fn(&Object) -> bool, may_adopt: fn(&PodEntry) -> bool, actions: &mut Vec<Action>) -> Vec<PodEntry> {
         let selector = selector_of(self.value);
         let own = &self.object.metadata().uid;
         let mut pods = Vec::new();
@@ -60,13 +83,13 @@ impl Workload<'_> {
             if controller.is_some_and(|reference| Some(&reference.uid) != own.as_ref()) {
                 continue;
             }
-            let matches = selector.matches(&metadata.labels);
+            let matches = selector.matches(&metadata.labels) && is_member(object);
             match controller {
                 Some(_) if matches => pods.extend(PodEntry::of(view, object)),
                 Some(_) => actions.push(self.set_owned(object, false)),
                 None if !matches || self.is_going() || metadata.deletion_timestamp.is_some() => {}
                 None => {
-                    if PodEntry::of(view, object).is_some_and(|entry| entry.is_active()) {
+                    if PodEntry::of(view, object).is_some_and(|entry| may_adopt(&entry)) {
                         actions.push(self.set_owned(object, true));
                     }
                 }
@@ -95,23 +118,37 @@ impl Workload<'_> {
         let namespace = &self.object.key().namespace;
         let prefix: String = generate_name.chars().take(PREFIX_MAX).collect();
         let name = format!("{prefix}{}", rng.name_suffix(5));
-        let template = &self.value["spec"]["template"];
-        let mut metadata = json!({
-            "generateName": generate_name,
-            "name": name,
-            "namespace": &**namespace,
-            "ownerReferences": [controller_reference(self.object, &self.gvk)],
-        });
-        for field in ["labels", "annotations", "finalizers"] {
-            if !template["metadata"][field].is_null() {
-                metadata[field] = template["metadata"][field].clone();
-            }
-        }
+        (ObjectKey::new(PODS, namespace, &name), self.pod_of(&self.value["spec"]["template"], generate_name, &name))
+    }
+
+    /// The pod of this name from a template.
+    pub(crate) fn pod_of(&self, template: &Value, generate_name: &str, name: &str) -> Value {
+        let mut pod = from_template(template, &POD, name);
+        let metadata = &mut pod["metadata"];
+        metadata["generateName"] = generate_name.into();
+        metadata["namespace"] = (*self.object.key().namespace).into();
+        metadata["ownerReferences"] = json!([controller_reference(self.object, &self.gvk)]);
         if let Some(name) = self.finalizer {
-            metadata["finalizers"] = finalizers(&coracle_api::Metadata::of(template).finalizers, name, true);
+            metadata["finalizers"] = finalizers(&Metadata::of(template).finalizers, name, true);
+        } else if let Some(listed) = template["metadata"].get("finalizers") {
+            metadata["finalizers"] = listed.clone();
         }
-        let pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": template["spec"]});
-        (ObjectKey::new(PODS, namespace, &name), pod)
+        pod
+    }
+
+    /// The new pods up to the first one that the selector excludes by a label of the controller's own.
+    /// Such a pod would be released and replaced without end.
+    pub(crate) fn selected(&self, pods: impl Iterator<Item = (ObjectKey, Value)>) -> impl Iterator<Item = (ObjectKey, Value)> {
+        let selector = selector_of(self.value);
+        pods.take_while(move |(_, pod)| selector.matches(&Metadata::of(pod).labels))
+    }
+
+    /// The message about a created or deleted pod. `verb` is `Create` or `Delete`.
+    fn did(&self, verb: &str, pod: &ObjectKey) -> String {
+        if self.gvk == STATEFUL_SET {
+            return format!("{} Pod {} in StatefulSet {} successful", verb.to_lowercase(), pod.name, self.object.key().name);
+        }
+        format!("{verb}d pod: {}", pod.name)
     }
 
     /// An Event about it.
@@ -174,7 +211,7 @@ impl Batches {
 
     /// Notes the creations and deletions that the API server refused.
     pub(crate) fn refused(&mut self, failures: &[Failure]) {
-        for failure in failures.iter().filter(|failure| failure.target.resource == PODS) {
+        for failure in failures {
             let (reason, what) = match failure.verb {
                 Verb::Create => ("FailedCreate", "creating"),
                 Verb::Delete => ("FailedDelete", "deleting"),
@@ -195,12 +232,15 @@ impl Batches {
                 actions.push(workload.event(
                     EventType::Normal,
                     "SuccessfulCreate",
-                    format!("Created pod: {}", pod.name),
+                    workload.did("Create", &pod),
                 ));
             }
         }
         for pod in std::mem::take(&mut self.deleted) {
-            actions.push(workload.event(EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {}", pod.name)));
+            // A deletion behind a refused action was never sent.
+            if view.object(&pod).is_none_or(|pod| pod.metadata().deletion_timestamp.is_some()) {
+                actions.push(workload.event(EventType::Normal, "SuccessfulDelete", workload.did("Delete", &pod)));
+            }
         }
         if let Some((reason, message)) = self.failure.as_ref().filter(|_| self.failure_is_news) {
             actions.push(workload.event(EventType::Warning, reason, message.clone()));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api::LabelSelector;
+pub(crate) use coracle_api::selector::NodeTerm;
 use coracle_api::selector::{Operator, Requirement};
 use serde_json::Value;
 
@@ -14,46 +15,6 @@ pub(crate) fn items(value: &Value) -> &[Value] {
 
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// One `nodeSelectorTerm`: all of its requirements must hold; a term without any matches nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeTerm {
-    labels: Vec<Requirement>,
-    /// Requirements on `metadata.name`.
-    fields: Vec<Requirement>,
-}
-
-impl NodeTerm {
-    pub(crate) fn of(term: &Value) -> Self {
-        Self { labels: requirements(&term["matchExpressions"]), fields: requirements(&term["matchFields"]) }
-    }
-
-    pub(crate) fn matches(&self, name: &str, labels: &Labels) -> bool {
-        if self.labels.is_empty() && self.fields.is_empty() {
-            return false;
-        }
-        let names = || Labels::from([("metadata.name".to_owned(), name.to_owned())]);
-        self.labels.iter().all(|requirement| requirement.matches(labels))
-            && (self.fields.is_empty() || self.fields.iter().all(|requirement| requirement.matches(&names())))
-    }
-}
-
-fn requirements(expressions: &Value) -> Vec<Requirement> {
-    let one = |expression: &Value| {
-        let operator = match text(&expression["operator"]) {
-            "In" => Operator::In,
-            "NotIn" => Operator::NotIn,
-            "Exists" => Operator::Exists,
-            "DoesNotExist" => Operator::DoesNotExist,
-            "Gt" => Operator::GreaterThan,
-            "Lt" => Operator::LessThan,
-            _ => return None,
-        };
-        let values = items(&expression["values"]).iter().map(|value| text(value).to_owned()).collect();
-        Some(Requirement { key: text(&expression["key"]).to_owned(), operator, values })
-    };
-    items(expressions).iter().filter_map(one).collect()
 }
 
 /// A toleration.

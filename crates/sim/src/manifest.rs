@@ -152,13 +152,16 @@ fn template(resource: &Resource, key: &ObjectKey) -> Value {
     }
     let pod = json!({"containers": [{"name": "c", "image": "v1"}]});
     match &*resource.gvk.kind {
-        "Deployment" | "ReplicaSet" => {
+        "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => {
             object["metadata"]["labels"] = json!({"app": name});
             object["spec"] = json!({
                 "selector": {"matchLabels": {"app": name}},
                 "template": {"metadata": {"labels": {"app": name}}, "spec": pod},
             });
         }
+        "ReplicationController" => {
+ object["spec"] = json!({"template": {"metadata": {"labels": {"app": name}}, "spec": pod}});
+}
         "Pod" => {
             object["metadata"]["labels"] = json!({"app": name});
             object["spec"] = pod;

@@ -5,22 +5,24 @@ use serde_json::{Value, json};
 
 use super::pod::warnings;
 use super::value::{object_mut, restore, text};
+use super::workload::{check_lasting, check_selector, check_selects};
 use super::{descriptions, table};
 use crate::rules::Check::{Change, Code, ImmutableAs, Nonnegative};
 use crate::rules::{Cell, Column, Generation, Rules, default, default_zero, field};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
-use crate::validation::label::{LABEL_SELECTOR, check_selector, is_empty_selector};
-use crate::validation::pod_spec::check_template;
+use crate::validation::label::LABEL_SELECTOR;
 
 #[derive(Debug)]
 struct DeploymentStrategy;
 
+pub(super) const READY: Column = table::column("Ready", "string", "Number of the pod with ready state")
+        .showing(Cell::Computed(|object, _| ready(object)));
+
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Ready", "string", "Number of the pod with ready state")
-        .showing(Cell::Computed(|object, _| ready(object))),
+    READY,
     table::column("Up-to-date", "string", descriptions::UP_TO_DATE)
         .showing(Cell::Computed(|object, _| table::number(&object["status"]["updatedReplicas"]))),
     table::column("Available", "string", descriptions::AVAILABLE)
@@ -104,39 +106,12 @@ pub(super) fn check_selector_and_template(spec: &Value, path: &FieldPath, causes
     let (selector, at) = (&spec["selector"], path.child("selector"));
     if selector.is_null() {
         causes.required(&at, "");
-    } else {
-        let before = causes.len();
-        check_selector(selector, &at, causes);
-        let is_wrong = causes.len() > before;
-        if is_empty_selector(selector) {
-            causes.invalid(&at, shown(LABEL_SELECTOR, selector), "empty selector is invalid for deployment");
-        }
-        if is_wrong {
-            causes.invalid(&at, shown(LABEL_SELECTOR, selector), "invalid label selector");
-            return;
-        }
     }
-    let (template, at) = (&spec["template"], path.child("template"));
-    let labels = coracle_api::Metadata::of(template).labels;
-    // An absent selector selects nothing.
-    let selects = match coracle_api::LabelSelector::from_value(selector) {
-        Ok(parsed) if !selector.is_null() => is_empty_selector(selector) || parsed.matches(&labels),
-        _ => false,
-    };
-    if !selects {
-        let why = "`selector` does not match template `labels`";
-        causes.invalid(&at.children(&["metadata", "labels"]), template["metadata"]["labels"].clone(), why);
+    if !check_selector(spec, "deployment", path, causes) {
+        return causes.invalid(&at, shown(LABEL_SELECTOR, selector), "invalid label selector");
     }
-    check_template(template, &at, causes);
-    let (pod, at) = (&template["spec"], at.child("spec"));
-    let policy = text(pod, "restartPolicy");
-    if policy != "Always" {
-        causes.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
-    }
-    if !pod["activeDeadlineSeconds"].is_null() {
-        let why = "activeDeadlineSeconds in ReplicaSet is not Supported";
-        causes.forbidden(&at.child("activeDeadlineSeconds"), why);
-    }
+    check_selects(spec, path, causes);
+    check_lasting(&spec["template"], "ReplicaSet", path, causes);
 }
 
 fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -155,15 +130,13 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
                 let why = "may not be 0 when `maxSurge` is 0";
                 causes.invalid(&at.child("maxUnavailable"), unavailable.clone(), why);
             }
-            if percent(unavailable).is_some_and(|percent| percent > 100) {
-                causes.invalid(&at.child("maxUnavailable"), unavailable.clone(), "must not be greater than 100%");
-            }
+            check_at_most_all(unavailable, &at.child("maxUnavailable"), causes);
         }
         _ => causes.not_supported(path, shown("apps.v1.DeploymentStrategy", strategy), &["Recreate", "RollingUpdate"]),
     }
 }
 
-fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &mut Causes) {
+pub(super) fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &mut Causes) {
     match value {
         Value::String(text) if percent(value).is_none() => {
             let why = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
@@ -179,8 +152,14 @@ fn percent(value: &Value) -> Option<u64> {
     if digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
 }
 
-fn amount(value: &Value) -> i64 {
+pub(super) fn amount(value: &Value) -> i64 {
     value.as_i64().unwrap_or_else(|| percent(value).map_or(0, |percent| percent as i64))
+}
+
+pub(super) fn check_at_most_all(value: &Value, path: &FieldPath, causes: &mut Causes) {
+    if percent(value).is_some_and(|percent| percent > 100) {
+        causes.invalid(path, value.clone(), "must not be greater than 100%");
+    }
 }
 
 fn check_status(status: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -197,7 +176,7 @@ fn check_status(status: &Value, path: &FieldPath, causes: &mut Causes) {
     check_counts(status, path, &fields, &["updatedReplicas", "readyReplicas", "availableReplicas"], causes);
 }
 
-fn check_collisions(status: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+pub(super) fn check_collisions(status: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let collisions = |status: &Value| status["collisionCount"].as_i64().unwrap_or(0);
     if collisions(status) < collisions(old) {
         causes.invalid(&path.child("collisionCount"), collisions(status), "cannot be decremented");

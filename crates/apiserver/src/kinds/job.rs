@@ -7,9 +7,11 @@ use coracle_api::Status;
 use coracle_base::{Now, Timestamp, human_duration};
 use serde_json::{Value, json};
 
+pub(super) use self::spec::template_fields;
 use super::pod::warnings;
 use super::table::{AGE, NAME, text_column};
-use super::value::{entries, items, object_mut, set};
+use super::value::{items, object_mut, set};
+use super::workload::inherit_labels;
 use super::{table, value};
 use crate::rules::{Cell, Generation, Rules, Selectable, default, default_zero};
 use crate::strategy::{Strategy, StrategyContext};
@@ -78,25 +80,17 @@ impl Strategy for JobStrategy {
             }
             label(&["spec", "selector", "matchLabels"], UID_LABEL, "uid");
         }
-        inherit_labels(object);
+        inherit_labels(object, "metadata", "labels");
         Ok(())
     }
 
     fn prepare_update(&self, _context: &mut StrategyContext<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
-        inherit_labels(object);
+        inherit_labels(object, "metadata", "labels");
         Ok(())
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
         warnings::of_owner(object, old, subresource)
-    }
-}
-
-/// A Job without labels gets the labels of its template.
-fn inherit_labels(job: &mut Value) {
-    if entries(&job["metadata"], "labels").next().is_none() {
-        let labels = job["spec"]["template"]["metadata"]["labels"].clone();
-        set(&mut job["metadata"], "labels", labels);
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
     let (desired, observed, selector) = if let Some(paths) = paths_of(custom) {
         paths.read(object)
     } else {
-        let selector = LabelSelector::from_value(&object["spec"]["selector"]).unwrap_or_default();
+        let selector = LabelSelector::of_workload(&object["spec"]["selector"]).unwrap_or_default();
         (&object["spec"]["replicas"], &object["status"]["replicas"], selector.to_string())
     };
     let mut metadata = json!({});

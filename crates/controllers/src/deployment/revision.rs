@@ -1,12 +1,12 @@
 //! Revisions: which set has which template, the annotations that `kubectl rollout history` and `undo` read, and how long old sets stay.
 
-use coracle_api::canonical_json;
 use coracle_api::resources::{REPLICA_SET, REPLICA_SETS};
 use coracle_api::{ObjectKey, Uid};
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
 use crate::object::{controller_reference, count, delete, number, patch};
+use crate::workload::template_hash;
 use crate::{Action, Context};
 
 /// How many pods the deployment wanted when a set was last sized.
@@ -30,8 +30,6 @@ const HISTORY_BYTES_MAX: usize = 2000;
 const HISTORY_DEFAULT: i64 = 10;
 /// The label that tells the pods of one set from those of another.
 const HASH_LABEL: &str = "pod-template-hash";
-/// No vowels, so that no word appears: the alphabet of generated names.
-const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Whether a set was made from the deployment's template: equal but for the hash.
 pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
@@ -53,16 +51,6 @@ fn prune(template: &mut Value) {
     if let Some(metadata) = template["metadata"].as_object_mut() {
         metadata.retain(|_, value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty()));
     }
-}
-
-/// A hash of a template: FNV-1a over its canonical bytes and the number of collisions, in digits of [`ALPHABET`].
-pub(super) fn template_hash(template: &Value, collisions: i64) -> String {
-    let mut bytes = canonical_json(template);
-    if collisions > 0 {
-        bytes.extend(collisions.to_le_bytes());
-    }
-    let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
-    format!("{hash:010}").bytes().map(|digit| char::from(ALPHABET[usize::from(digit) % ALPHABET.len()])).collect()
 }
 
 impl ReplicaSet {

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::{Rollout, revision};
 use crate::object::number;
+use crate::workload::share;
 
 /// `maxSurge` and `maxUnavailable` as numbers of pods: a percentage of the first rounds up, of the second down,
 /// and at least one pod may be unavailable when none may be too many.
@@ -13,18 +14,8 @@ pub(super) fn fenceposts(deployment: &Value, replicas: i64) -> (i64, i64) {
         return (0, 0);
     }
     let rolling = &strategy["rollingUpdate"];
-    let share = |value: &Value, up: bool| match value {
-        Value::Number(number) => number.as_i64().unwrap_or(0),
-        Value::String(text) => {
-            let percent: i64 = text.trim_end_matches('%').parse().unwrap_or(0);
-            // A count of replicas is an int32, so sums and products of two fit.
-            let hundredths = percent.saturating_mul(replicas).min(i64::from(i32::MAX) * 100);
-            if up { (hundredths + 99).div_euclid(100) } else { hundredths.div_euclid(100) }
-        }
-        _ if up => (25 * replicas + 99).div_euclid(100),
-        _ => (25 * replicas).div_euclid(100),
-    };
-    let (surge, unavailable) = (share(&rolling["maxSurge"], true), share(&rolling["maxUnavailable"], false));
+    let pods = |name: &str, up| share(&rolling[name], replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0);
+    let (surge, unavailable) = (pods("maxSurge", true), pods("maxUnavailable", false));
     if surge == 0 && unavailable == 0 { (0, 1) } else { (surge, unavailable) }
 }
 

@@ -151,7 +151,7 @@ fn old_sets_beyond_the_history_limit_go() {
 fn a_name_that_is_taken_is_counted_as_a_collision() {
     let mut h = harness("deployment/web replicas=1");
     let template = h.world.view().object(&crate::testing::key_of("deployment/web")).unwrap().value(None);
-    let hash = revision::template_hash(&template["spec"]["template"], 0);
+    let hash = crate::workload::template_hash(&template["spec"]["template"], 0);
     h.apply(&format!("rs/web-{hash} replicas=0"));
     h.advance(Duration::from_secs(1));
     assert_eq!(h.world.field("deployment/web", "status.collisionCount"), "1");

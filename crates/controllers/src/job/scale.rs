@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_api::{Metadata, ObjectKey, Uid};
+use coracle_api::{ObjectKey, Uid};
 use coracle_base::{Rng, Timestamp};
 use serde_json::{Value, json};
 
 use super::policy::ended_at;
 use super::tally::{Retry, Tally, index_of, is_indexed, waits_for_termination};
 use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, RELEASES_MAX, TRACKING, is_tracked};
-use crate::object::{list, number, selector_of, set_finalizer};
+use crate::object::{list, number, set_finalizer};
 use crate::pod::PodEntry;
 use crate::workload::{PREFIX_MAX, Workload, first_to_go};
 use crate::{Action, Context};
@@ -99,10 +99,7 @@ pub(super) fn scale(
         waits.extend(wait);
         wait.is_none().then(|| indexed_pod(job, index, retry, rng))
     });
-    // A manual selector may exclude the label of an index. Such a pod would be released and replaced without end.
-    let selector = selector_of(job.value);
-    let pods = pods.take_while(|(_, pod)| selector.matches(&Metadata::of(pod).labels));
-    progress.batches.create(job.object, pods, actions);
+    progress.batches.create(job.object, job.selected(pods), actions);
     waits.into_iter().min()
 }
 

@@ -37,7 +37,7 @@ fn exit(h: &mut Harness, start: &str, code: i64) {
 }
 
 fn status(h: &Harness, fields: &str) -> String {
-    fields.split(' ').map(|field| h.world.field("job/j", &format!("status.{field}"))).collect::<Vec<_>>().join(" ")
+    h.status("job/j", fields)
 }
 
 /// The type and the reason of the last condition of a finished Job.
@@ -211,4 +211,17 @@ fn a_pod_that_waits_for_its_replacement_does_not_hold_a_deleted_namespace() {
     h.world.refuse = Some((PODS, "the namespace is being terminated"));
     change(&mut h, &format!("namespace/{} going=true", key_of(&pod).namespace));
     assert!(!h.world.view().list(&PODS, None).any(|pod| is_tracked(pod)), "{}", h.world.log);
+}
+
+#[test]
+fn a_success_policy_of_a_count_gives_the_reason_also_when_all_indexes_succeed() {
+    for (count, indexes) in [(1, "0"), (3, "0-2")] {
+        let mut h = job(&format!("{INDEXED} spec.successPolicy.rules={}", json!([{"succeededCount": count}])));
+        assert_eq!(h.show(&PODS, |pod| pod["spec"]["hostname"].to_string()), "j-0 j-1 j-2");
+        for _ in 0..count {
+            exit(&mut h, "j-", 0);
+        }
+        assert!(h.world.conditions("job/j").contains("SuccessCriteriaMet=True SuccessPolicy"));
+        assert_eq!(status(&h, "completedIndexes active ready failed"), format!("{indexes} null 0 null"));
+    }
 }

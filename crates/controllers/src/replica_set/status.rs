@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
+use coracle_api::resources::REPLICA_SETS;
 use coracle_api::{LabelSelector, Object};
 use serde_json::{Value, json};
 
-use crate::object::{count, list, number, patch_status, set_condition};
+use crate::object::{count, list, patch_status, set_condition};
 use crate::pod::PodEntry;
+use crate::workload::min_ready;
 use crate::{Action, Context};
-
-/// How long a pod has to be ready before it is available.
-pub(super) fn min_ready(set: &Value) -> Duration {
-    Duration::from_secs(u64::try_from(number(&set["spec"]["minReadySeconds"], 0)).unwrap_or(0))
-}
 
 /// The patch of the status, where it differs, and when a pod becomes available by the mere passing of time.
 pub(super) fn of(
@@ -47,7 +44,8 @@ pub(super) fn of(
         "fullyLabeledReplicas": count(labelled),
         "readyReplicas": count(ready),
         "availableReplicas": count(available),
-        "terminatingReplicas": going,
+        // A ReplicationController has no such field.
+        "terminatingReplicas": (object.key().resource == REPLICA_SETS).then_some(going),
         "observedGeneration": count(object.metadata().generation),
         "conditions": if conditions.is_empty() { Value::Null } else { conditions.into() },
     });

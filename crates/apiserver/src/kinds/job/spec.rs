@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use coracle_api::indexes::Indexes;
-use coracle_api::{LabelSelector, Metadata};
+use coracle_api::LabelSelector;
 use serde_json::Value;
 
 use super::{LABELS, holds, number};
 use crate::kinds::value::{items, items_mut, object_mut, set, text};
+use crate::kinds::workload::check_selects;
 use crate::rules::Check::{
     Change, Code, Fields, Format, Immutable, ImmutableAs, MaxBytes, MaxItems, Nonnegative, OnUpdate, Required,
     RequiredBecause,
@@ -47,6 +48,15 @@ pub(super) fn fields() -> Vec<FieldRule> {
 }
 
 fn spec() -> Vec<FieldRule> {
+    let mut rules = template_fields();
+    rules.extend([        field("selector", [Required, Code(check_selector)]),
+        field("", [Code(check_selects)]),
+]);
+    rules
+}
+
+/// The checks of a spec without its selector. A CronJob's template passes them without the defaults of a Job.
+pub(crate) fn template_fields() -> Vec<FieldRule> {
     let counts = [
         "parallelism",
         "completions",
@@ -88,8 +98,6 @@ fn spec() -> Vec<FieldRule> {
         field("successPolicy.rules[].succeededIndexes", [MaxBytes(64 << 10)]),
         field("successPolicy.rules[].succeededCount", [Nonnegative]),
         field("", [Code(check_success_policy), Code(check_pods)]),
-        field("selector", [Required, Code(check_selector)]),
-        field("", [Code(check_selects)]),
     ]);
     rules
 }
@@ -114,16 +122,6 @@ fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (selector, template) = (&spec["selector"], &spec["template"]);
-    if selector.is_null()
-        || LabelSelector::from_value(selector).is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels))
-    {
-        let why = "`selector` does not match template `labels`";
-        causes.invalid(&path.child("template.metadata.labels"), template["metadata"]["labels"].clone(), why);
-    }
-}
-
 fn check_host_name(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let (name, completions) = (text(&job["metadata"], "name"), number(&job["spec"], "completions"));
     let longest = format!("{name}-{}", completions - 1);
@@ -141,7 +139,7 @@ fn check_mode(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if has("maxFailedIndexes") && !has("backoffLimitPerIndex") {
         causes.required(&path.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified");
     }
-    if spec["completionMode"] == "NonIndexed" {
+    if matches!(text(spec, "completionMode"), "" | "NonIndexed") {
         for name in ["backoffLimitPerIndex", "maxFailedIndexes"].into_iter().filter(|name| has(name)) {
             causes.invalid(&path.child(name), number(spec, name), NEEDS_INDEXES);
         }
@@ -246,7 +244,7 @@ fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let (has_policy, replacement) = (!spec["podFailurePolicy"].is_null(), text(spec, "podReplacementPolicy"));
     let supported: &[&str] = if has_policy { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    if !supported.contains(&replacement) {
+    if !spec["podReplacementPolicy"].is_null() && !supported.contains(&replacement) {
         causes.not_supported(&path.child("podReplacementPolicy"), replacement, supported);
     }
     check_template(&spec["template"], &path.child("template"), causes);

@@ -49,12 +49,21 @@ pub(crate) fn of_pod(pod: &Value) -> Vec<String> {
 
 /// About a Deployment or another object with a template of pods in `spec.template`, when it is created and when it changes.
 pub(crate) fn of_owner(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-    let generation = |object: &Value| object["metadata"]["generation"].clone();
-    if !subresource.is_empty() || old.is_some_and(|old| generation(old) == generation(object)) {
+    of_owner_at(object, old, subresource, "spec.template.")
+}
+
+/// Whether a write creates the object or changes its spec.
+pub(crate) fn has_new_spec(object: &Value, old: Option<&Value>, subresource: &str) -> bool {
+    subresource.is_empty() && old.is_none_or(|old| old["metadata"]["generation"] != object["metadata"]["generation"])
+}
+
+/// As [`of_owner`], for a template at another path. The path ends with a dot.
+pub(crate) fn of_owner_at(object: &Value, old: Option<&Value>, subresource: &str, at: &str) -> Vec<String> {
+    if !has_new_spec(object, old, subresource) {
         return Vec::new();
     }
     let name = if old.is_none() { of_name(object, "Pod names and hostnames") } else { None };
-    let template = of_template(&object["spec"]["template"], "spec.template.");
+    let template = of_template(at.split_terminator('.').fold(object, |value, name| &value[name]), at);
     name.into_iter().chain(template).collect()
 }
 

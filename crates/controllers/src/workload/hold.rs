@@ -17,7 +17,7 @@ const MAX: Duration = Duration::from_mins(15);
 
 /// What is remembered of pods that failed at once. It may be lost: then the waits begin anew.
 #[derive(Debug, Default)]
-pub(super) struct Hold {
+pub(crate) struct Hold {
     /// The set's generation: another template, or another number of pods, is tried without a wait.
     generation: i64,
     /// The last change of a pod that failed at once.
@@ -28,10 +28,15 @@ pub(super) struct Hold {
 }
 
 impl Hold {
+    /// Whether a failure still counts towards the next wait.
+    pub(crate) fn is_recent(&self, now: Now) -> bool {
+        self.backoff.is_some_and(|(_, last)| now.mono.saturating_since(last) <= MAX * 2)
+    }
+
     /// Takes note of the set's pods. The answer is how long no pod is created, and the name of a pod whose failure is news.
-    pub(super) fn note(&mut self, now: Now, set: &Object, pods: &[PodEntry]) -> Option<(Duration, Option<String>)> {
+    pub(crate) fn note(&mut self, now: Now, set: &Object, pods: &[PodEntry]) -> Option<(Duration, Option<String>)> {
         let generation = set.metadata().generation;
-        let is_over = self.backoff.is_some_and(|(_, last)| now.mono.saturating_since(last) > MAX * 2);
+        let is_over = self.backoff.is_some() && !self.is_recent(now);
         if self.generation != generation || is_over {
             *self = Self { generation, seen: self.seen, ..Self::default() };
         }

@@ -1,0 +1,212 @@
+//! CronJobs: a Job for each run of a schedule.
+//!
+//! A Job's name holds the minute of its run, so a new leader finds the Job of a run that the status does not show yet.
+//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::cron::{Schedule, Zone};
+use coracle_api::resources::{CRON_JOB, CRON_JOBS, JOB, JOBS};
+use coracle_api::{Object, ObjectKey};
+use coracle_base::Timestamp;
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use crate::EventType::{Normal, Warning};
+use crate::job::finished;
+use crate::manager::ACTIONS_MAX;
+use crate::object::{
+    controller_key, controller_reference, delete, from_template, list, patch_status, read, text, time, value_of,
+};
+use crate::workload::{REST_PER_POD, Workload};
+use crate::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch};
+
+/// The annotation with the time of a Job's run. A Job of `kubectl create job --from` lacks it.
+const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+/// More missed runs than this get a warning, as in Kubernetes.
+const MISSED_MAX: usize = 100;
+/// The most entries of `status.active`: the status must fit into the object, also when no Job ever ends.
+const ACTIVE_MAX: usize = 1000;
+
+/// The CronJob controller.
+#[derive(Debug, Default)]
+pub struct CronJobController {
+    /// The messages of refused creations that still need an Event.
+    refusals: BTreeMap<ObjectKey, String>,
+}
+
+impl Controller for CronJobController {
+    fn name(&self) -> &'static str {
+        "cronjob-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::own(CRON_JOBS), Watch::of(JOBS, |_, job| Vec::from_iter(controller_key(job, &CRON_JOBS, "CronJob")))]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let refusal = self.refusals.remove(key);
+        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        let owner = Workload { object: &object, value: &value, gvk: CRON_JOB, finalizer: None };
+        if owner.is_going() {
+            return Outcome::default();
+        }
+        let mut actions = Vec::from_iter(refusal.map(|message| owner.event(Warning, "FailedCreate", message)));
+        let cron = CronJob { jobs: jobs_of(context.view, &object), spec: &value["spec"], owner };
+        cron.write_status(&mut actions);
+        cron.prune(&mut actions);
+        let next = if cron.spec["suspend"] == true { None } else { cron.schedule(context.now.wall, &mut actions) };
+        let requeue_after = next.map(|at| at.saturating_since(context.now.wall));
+        Outcome { actions, requeue_after, rest: REST_PER_POD * cron.jobs.len() as u32 }
+    }
+
+    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        if let Some(failure) = failures.iter().find(|failure| failure.verb == Verb::Create) {
+            self.refusals.insert(key.clone(), format!("Error creating job: {}", failure.status.message));
+        }
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.refusals.remove(key);
+    }
+}
+
+struct Job<'a> {
+    object: &'a Object,
+    value: Arc<Value>,
+}
+
+impl Job<'_> {
+    /// `Complete` or `Failed`.
+    fn end(&self) -> Option<&str> {
+        finished(&self.value).map(|condition| text(&condition["type"]))
+    }
+
+    fn stays(&self) -> bool {
+        self.object.metadata().deletion_timestamp.is_none()
+    }
+}
+
+fn jobs_of<'a>(view: &'a View, owner: &Object) -> BTreeMap<&'a str, Job<'a>> {
+    let Some(uid) = &owner.metadata().uid else { return BTreeMap::new() };
+    view.owned_by(uid)
+        .filter(|job| job.key().resource == JOBS && job.key().namespace == owner.key().namespace)
+        .filter(|job| job.metadata().controller().is_some_and(|controller| controller.uid == *uid))
+        .filter_map(|object| Some((&*object.key().name, Job { object, value: value_of(view, object)? })))
+        .collect()
+}
+
+struct CronJob<'a> {
+    owner: Workload<'a>,
+    spec: &'a Value,
+    /// By name.
+    jobs: BTreeMap<&'a str, Job<'a>>,
+}
+
+impl<'a> CronJob<'a> {
+    /// The unfinished Jobs of the schedule. A manual Job neither blocks a run nor is replaced by one.
+    fn active(&self) -> impl Iterator<Item = &Job<'a>> {
+        self.jobs.values().filter(|job| job.end().is_none() && job.value["metadata"]["annotations"][SCHEDULED].is_string())
+    }
+
+    fn write_status(&self, actions: &mut Vec<Action>) {
+        let old = &self.owner.value["status"];
+        let reference = |job: &Job<'_>| {
+            let (key, uid) = (job.object.key(), &job.value["metadata"]["uid"]);
+            json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": &*key.namespace, "name": &*key.name, "uid": uid})
+        };
+        let active: Vec<Value> = self.active().take(ACTIVE_MAX).map(reference).collect();
+        let successes = self.jobs.values().map(|job| &job.value["status"]["completionTime"]);
+        let success = successes.chain([&old["lastSuccessfulTime"]]).max_by_key(|at| time(at));
+        let status = json!({"active": (!active.is_empty()).then_some(active), "lastSuccessfulTime": success});
+        actions.extend(patch_status(self.owner.object, self.owner.value, status));
+        let names: BTreeSet<&str> = list(&old["active"]).iter().take(ACTIVE_MAX).map(|job| text(&job["name"])).collect();
+        actions.extend(names.into_iter().filter_map(|name| {
+            let end = self.jobs.get(name)?.end()?;
+            Some(self.owner.event(Normal, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}")))
+        }));
+    }
+
+    fn prune(&self, actions: &mut Vec<Action>) {
+        for (end, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
+            let Some(limit) = self.spec[limit].as_u64() else { continue };
+            let mut jobs: Vec<_> = self.jobs.values().rev().filter(|job| job.end() == Some(end) && job.stays()).collect();
+            jobs.sort_by_cached_key(|job| Reverse(time(&job.value["status"]["startTime"])));
+            self.delete(jobs.into_iter().skip(limit as usize), actions);
+        }
+    }
+
+    /// A full list pushes the actions behind it into the next reconcile.
+    fn delete(&'a self, jobs: impl Iterator<Item = &'a Job<'a>>, actions: &mut Vec<Action>) {
+        for job in jobs.take(ACTIONS_MAX) {
+            actions.push(delete(job.object, Some("Background")));
+            actions.push(self.owner.event(Normal, "SuccessfulDelete", format!("Deleted job {}", job.object.key().name)));
+        }
+    }
+
+    fn timetable(&self) -> Result<(Schedule, Zone), Action> {
+        let zone = self.spec["timeZone"].as_str().map_or(Some(Zone::UTC), Zone::named).ok_or_else(|| {
+            self.owner.event(Warning, "UnknownTimeZone", format!("invalid timeZone: {}", self.spec["timeZone"]))
+        })?;
+        let schedule = Schedule::parse(text(&self.spec["schedule"]))
+            .map_err(|why| self.owner.event(Warning, "UnparseableSchedule", format!("unparseable schedule: {why}")))?;
+        Ok((schedule, zone))
+    }
+
+    /// Starts the latest run that is due. Returns the time of the next one.
+    fn schedule(&self, now: Timestamp, actions: &mut Vec<Action>) -> Option<Timestamp> {
+        let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
+        let last = time(&self.owner.value["status"]["lastScheduleTime"]).or(self.owner.object.metadata().creation_timestamp)?;
+        let deadline = self.spec["startingDeadlineSeconds"].as_u64().map_or(Duration::MAX, Duration::from_secs);
+        let is_in_time = |run: &Timestamp| now.truncate_to_secs().saturating_since(*run) <= deadline;
+        let mut due = schedule.due(&zone, last, now);
+        match due.next() {
+            Some(run) if is_in_time(&run) => {
+                if due.take_while(is_in_time).nth(MISSED_MAX - 1).is_some() {
+                    let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
+                    actions.push(self.owner.event(Warning, "TooManyMissedTimes", message.into()));
+                }
+                self.start(run, &zone, actions);
+            }
+            Some(run) => {
+                actions.push(self.owner.event(Warning, "MissSchedule", format!("Missed scheduled time to start a job: {run}")));
+            }
+            None => {}
+        }
+        let next = schedule.next(&zone, last, now);
+        if next.is_none() {
+            actions.push(self.owner.event(Warning, "InvalidSchedule", "The schedule has no run in the next five years".into()));
+        }
+        next
+    }
+
+    fn start(&self, run: Timestamp, zone: &Zone, actions: &mut Vec<Action>) {
+        let own = self.owner.object.key();
+        let name = format!("{}-{}", own.name, run.as_secs() / 60);
+        if !self.jobs.contains_key(name.as_str()) {
+            match text(&self.spec["concurrencyPolicy"]) {
+                "Forbid" if self.active().next().is_some() => {
+                    let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
+                    return actions.push(self.owner.event(Normal, "JobAlreadyActive", message.into()));
+                }
+                "Replace" => self.delete(self.active().filter(|job| job.stays()), actions),
+                _ => {}
+            }
+            let mut object = from_template(&self.spec["jobTemplate"], &JOB, &name);
+            object["metadata"]["annotations"][SCHEDULED] = zone.rfc3339(run).into();
+            object["metadata"]["ownerReferences"] = json!([controller_reference(self.owner.object, &CRON_JOB)]);
+            actions.push(Action::Create { key: ObjectKey::new(JOBS, &own.namespace, &name), object });
+            actions.push(self.owner.event(Normal, "SuccessfulCreate", format!("Created job {name}")));
+        }
+        // The patch names no resourceVersion. After a conflict a short Job could be gone already, and would run again.
+        let metadata = json!({"uid": self.owner.value["metadata"]["uid"]});
+        let patch = Patch::Merge(json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}));
+        actions.push(Action::Patch { key: own.clone(), subresource: Some("status"), patch });
+    }
+}

@@ -1,0 +1,211 @@
+//! DaemonSets: one pod on each node that the template fits.
+//!
+//! A pod names its node in a node affinity and passes the scheduler, which checks resources and ports, and may preempt.
+//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/daemonset/>.
+
+mod placement;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use coracle_api::ObjectKey;
+use coracle_api::resources::{CONTROLLER_REVISIONS, DAEMON_SET, DAEMON_SETS, NODES, PODS};
+use coracle_base::Rng;
+use serde_json::{Value, json};
+
+use self::placement::{Fit, Placement, node_of};
+use crate::object::{count, label};
+use crate::pod::PodEntry;
+use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
+use crate::workload::{Batches, REST_PER_POD, Revision, owners_of, share};
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
+
+const KIND: Kind = Kind {
+    gvk: DAEMON_SET,
+    hash_label: REVISION_LABEL,
+    label_of: hash,
+    is_member: |_, _| true,
+    slot_of: node_of,
+    failed_reason: "FailedDaemonPod",
+};
+
+/// The DaemonSet controller.
+#[derive(Debug)]
+pub struct DaemonSetController {
+    rng: Rng,
+    sets: Slotted,
+}
+
+impl DaemonSetController {
+    /// A controller that draws pod names from `rng`.
+    pub fn new(rng: Rng) -> Self {
+        Self { rng, sets: Slotted::default() }
+    }
+}
+
+impl Controller for DaemonSetController {
+    fn name(&self) -> &'static str {
+        "daemonset-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        let owned = |resource| Watch::of(resource, |view, object| owners_of(view, object, &DAEMON_SETS, "DaemonSet"));
+        vec![
+            Watch::own(DAEMON_SETS),
+            owned(PODS),
+            owned(CONTROLLER_REVISIONS),
+            Watch::of(NODES, |view, _| view.list(&DAEMON_SETS, None).map(|set| set.key().clone()).collect()),
+        ]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let mut outcome =
+            self.sets.reconcile(&KIND, context, key, |round, batches, actions| decide(round, &mut self.rng, batches, actions));
+        if outcome.actions.is_empty() {
+            // A set without pods still reads every node.
+            outcome.rest = outcome.rest.max(REST_PER_POD * context.view.count(&NODES, None) as u32);
+        }
+        outcome
+    }
+
+    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        self.sets.refused(key, failures);
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.sets.forget(key);
+    }
+}
+
+fn hash(revision: &Revision) -> &str {
+    label(&revision.object, REVISION_LABEL)
+}
+
+/// A node that should run the daemon.
+#[derive(Default)]
+struct Slot<'a> {
+    node: &'a str,
+    /// The active pod of an earlier template, and the one of the newest. Only a surge has both.
+    old: Option<&'a PodEntry>,
+    new: Option<&'a PodEntry>,
+    /// A terminating pod, or a failed one in its back-off, keeps a new pod away.
+    is_blocked: bool,
+}
+
+impl<'a> Slot<'a> {
+    fn pod(&self) -> Option<&'a PodEntry> {
+        self.old.or(self.new)
+    }
+}
+
+#[derive(Default)]
+struct Plan<'a> {
+    /// The nodes that get a pod.
+    create: Vec<&'a str>,
+    delete: Vec<&'a PodEntry>,
+}
+
+impl<'a> Plan<'a> {
+    /// Keeps the oldest ready pods of a node, and deletes their duplicates.
+    fn slot(&mut self, node: &'a str, mut pods: Vec<&'a PodEntry>, newest: &str, surges: bool) -> Slot<'a> {
+        pods.sort_by_key(|entry| (!entry.pod.is_ready(), entry.pod.spec.node_name.is_empty(), entry.object.metadata().creation_timestamp));
+        let is_blocked = pods.iter().any(|entry| entry.is_going() != entry.pod.is_terminal());
+        let mut slot = Slot { node, is_blocked, ..Slot::default() };
+        for entry in pods.into_iter().filter(|entry| entry.is_active()) {
+            let has_room = surges || slot.pod().is_none();
+            let place = if label(&entry.object, REVISION_LABEL) == newest { &mut slot.new } else { &mut slot.old };
+            if has_room && place.is_none() {
+                *place = Some(entry);
+            } else {
+                self.delete.push(entry);
+            }
+        }
+        if slot.pod().is_none() && !is_blocked {
+            self.create.push(node);
+        }
+        slot
+    }
+
+    /// Deletes old pods, so that at most `most` nodes lack an available pod. An unavailable old pod always goes.
+    fn replace(&mut self, round: &Round<'_>, slots: &[Slot<'a>], most: usize) {
+        let down = slots.iter().filter(|slot| !slot.pod().is_some_and(|entry| round.is_available(entry))).count();
+        let (available, unavailable): (Vec<_>, Vec<_>) =
+            slots.iter().filter_map(|slot| slot.old).partition(|entry| round.is_available(entry));
+        self.delete.extend(unavailable.into_iter().chain(available.into_iter().take(most.saturating_sub(down))));
+    }
+
+    /// Starts a new pod beside the old one on at most `most` nodes. The old pod goes when the new one is available.
+    fn surge(&mut self, round: &Round<'_>, slots: &[Slot<'a>], mut most: usize) {
+        let mut waiting = Vec::new();
+        for slot in slots {
+            let Some(old) = slot.old else { continue };
+            match slot.new {
+                Some(new) if round.is_available(new) || !old.pod.is_ready() => self.delete.push(old),
+                None if !slot.is_blocked && round.is_available(old) => waiting.push(slot.node),
+                None if !slot.is_blocked => self.create.push(slot.node),
+                _ => most = most.saturating_sub(1),
+            }
+        }
+        self.create.extend(waiting.into_iter().take(most));
+    }
+}
+
+fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut Vec<Action>) -> Value {
+    let (view, set, newest) = (round.context.view, &round.set, hash(&round.history.newest));
+    let strategy = &set.value["spec"]["updateStrategy"];
+    let limit = |name: &str, nodes: usize| share(&strategy["rollingUpdate"][name], nodes as i64, true).unwrap_or(0) as usize;
+    let rolls = strategy["type"] != "OnDelete";
+    let surges = rolls && limit("maxSurge", 1) > 0;
+    let placement = Placement::of(&set.value["spec"]["template"]["spec"]);
+    let mut by_node = BTreeMap::<String, Vec<&PodEntry>>::new();
+    for entry in &round.pods {
+        by_node.entry(node_of(view, entry)).or_default().push(entry);
+    }
+    let (mut plan, mut slots, mut misscheduled) = (Plan::default(), Vec::new(), 0);
+    for node in view.list(&NODES, None) {
+        let (name, fit) = (&*node.key().name, placement.fit(view, node));
+        let pods = by_node.remove(name).unwrap_or_default();
+        misscheduled += i64::from(fit != Fit::Runs && !pods.is_empty());
+        match fit {
+            Fit::Runs => slots.push(plan.slot(name, pods, newest, surges)),
+            Fit::Stays => {}
+            Fit::Leaves => plan.delete.extend(pods),
+        }
+    }
+    // The pod garbage collector deletes the pods that are bound to a deleted node.
+    plan.delete.extend(by_node.into_values().flatten().filter(|entry| entry.pod.spec.node_name.is_empty()));
+    if surges {
+        plan.surge(round, &slots, limit("maxSurge", slots.len()));
+    } else if rolls {
+        plan.replace(round, &slots, limit("maxUnavailable", slots.len()).max(1));
+    }
+    let doomed = round.ended.iter().chain(plan.delete.into_iter().filter(|entry| entry.is_active()));
+    batches.delete(&doomed.cloned().collect::<Vec<_>>(), actions);
+    let pods = plan.create.into_iter().map(|node| {
+        let (key, mut pod) = set.new_pod(&format!("{}-", set.object.key().name), rng);
+        pod["metadata"]["labels"][REVISION_LABEL] = newest.into();
+        if let Some(generation) = set.value["metadata"]["annotations"].get("deprecated.daemonset.template.generation") {
+            pod["metadata"]["labels"]["pod-template-generation"] = generation.clone();
+        }
+        placement.pin(&mut pod["spec"], node);
+        (key, pod)
+    });
+    batches.create(set.object, set.selected(pods), actions);
+    status(round, &slots, misscheduled)
+}
+
+fn status(round: &Round<'_>, slots: &[Slot<'_>], misscheduled: i64) -> Value {
+    let pods = || slots.iter().filter_map(Slot::pod);
+    let available = pods().filter(|entry| round.is_available(entry)).count() as i64;
+    let updated = slots.iter().filter(|slot| slot.new.is_some() && slot.old.is_none()).count() as i64;
+    json!({
+        "desiredNumberScheduled": slots.len(),
+        "currentNumberScheduled": slots.iter().filter(|slot| slot.pod().is_some() || slot.is_blocked).count(),
+        "numberMisscheduled": misscheduled,
+        "numberReady": pods().filter(|entry| entry.pod.is_ready()).count(),
+        "updatedNumberScheduled": count(updated),
+        "numberAvailable": count(available),
+        "numberUnavailable": count(slots.len() as i64 - available),
+    })
+}

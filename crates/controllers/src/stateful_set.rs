@@ -1,0 +1,248 @@
+//! StatefulSets: pods with stable names and claims, created, deleted and updated in the order of their ordinals.
+//!
+//! A pod is replaced only when its object is gone, so two pods never share an identity.
+//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/>.
+
+mod claims;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use coracle_api::resources::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS};
+use coracle_api::{Object, ObjectKey};
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use crate::manager::ACTIONS_MAX;
+use crate::object::{controller_key, count, label, number, patch};
+use crate::pod::PodEntry;
+use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
+use crate::workload::{Batches, Revision, owners_of};
+use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
+
+const NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
+const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
+
+const KIND: Kind = Kind {
+    gvk: STATEFUL_SET,
+    hash_label: "controller.kubernetes.io/hash",
+    label_of: Revision::name,
+    is_member: |set, pod| split(pod.key()).is_some_and(|(name, _)| *name == *set.key().name),
+    slot_of: |_, entry| entry.object.key().name.to_string(),
+    failed_reason: "RecreatingFailedPod",
+};
+
+/// The StatefulSet controller.
+#[derive(Debug, Default)]
+pub struct StatefulSetController(Slotted);
+
+impl Controller for StatefulSetController {
+    fn name(&self) -> &'static str {
+        "statefulset-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::own(STATEFUL_SETS),
+            Watch::of(PODS, sets_of_pod),
+            Watch::of(CONTROLLER_REVISIONS, |view, revision| owners_of(view, revision, &STATEFUL_SETS, "StatefulSet")),
+            Watch::of(PERSISTENT_VOLUME_CLAIMS, claims::sets_of),
+        ]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        self.0.reconcile(&KIND, context, key, |round, batches, actions| {
+            let set = Ordinals::of(round);
+            // A claim gets its owner before its pod goes. A full list pushes the deletions into the next reconcile.
+            actions.extend(set.retain_claims().chain(set.restore_labels()).take(ACTIONS_MAX));
+            batches.delete(&set.to_delete(), actions);
+            set.create(batches, actions);
+            set.status()
+        })
+    }
+
+    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        self.0.refused(key, failures);
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.0.forget(key);
+    }
+}
+
+/// The parts of a name such as `web-2`.
+fn split(key: &ObjectKey) -> Option<(&str, i64)> {
+    let (start, digits) = key.name.rsplit_once('-').filter(|(_, digits)| *digits == "0" || !digits.starts_with('0'))?;
+    Some((start, digits.parse::<u32>().ok()?.into()))
+}
+
+fn set_named(view: &View, namespace: &str, name: &str) -> Option<ObjectKey> {
+    Some(ObjectKey::new(STATEFUL_SETS, namespace, name)).filter(|key| view.object(key).is_some())
+}
+
+/// A pod concerns its controller, and the set that needs its name.
+fn sets_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
+    let named = split(pod.key()).and_then(|(name, _)| set_named(view, &pod.key().namespace, name));
+    named.into_iter().chain(controller_key(pod, &STATEFUL_SETS, "StatefulSet")).collect()
+}
+
+/// A set with its pods by ordinal.
+struct Ordinals<'a> {
+    round: &'a Round<'a>,
+    spec: &'a Value,
+    pods: BTreeMap<i64, &'a PodEntry>,
+    /// It may hold two billion ordinals, so each walk over it stops at the first missing pods.
+    wanted: Range<i64>,
+    /// The ordinals below this one stay at the current revision.
+    partition: i64,
+    /// The revision of the last complete rollout.
+    current: &'a Revision,
+    is_ordered: bool,
+}
+
+impl<'a> Ordinals<'a> {
+    fn of(round: &'a Round<'a>) -> Self {
+        let (spec, status) = (&round.set.value["spec"], &round.set.value["status"]);
+        let start = number(&spec["ordinals"]["start"], 0);
+        let current = round.history.older.iter().find(|revision| {
+            status["currentRevision"] == revision.name() && revision.template()["spec"].is_object()
+        });
+        Self {
+            round,
+            spec,
+            pods: round.pods.iter().filter_map(|entry| Some((split(entry.object.key())?.1, entry))).collect(),
+            wanted: start..start + number(&spec["replicas"], 1),
+            partition: start + number(&spec["updateStrategy"]["rollingUpdate"]["partition"], 0),
+            current: current.unwrap_or(&round.history.newest),
+            is_ordered: spec["podManagementPolicy"] != "Parallel",
+        }
+    }
+
+    fn pod_key(&self, ordinal: i64) -> ObjectKey {
+        let set = self.round.set.object.key();
+        ObjectKey::new(PODS, &set.namespace, &format!("{}-{ordinal}", set.name))
+    }
+
+    fn is_available(&self, ordinal: i64) -> bool {
+        self.pods.get(&ordinal).is_some_and(|entry| self.round.is_available(entry))
+    }
+
+    fn first_unavailable(&self) -> Option<i64> {
+        self.wanted.clone().find(|ordinal| !self.is_available(*ordinal))
+    }
+
+    fn to_delete(&self) -> Vec<PodEntry> {
+        let mut surplus: Vec<i64> = self.pods.keys().copied().filter(|ordinal| !self.wanted.contains(ordinal)).collect();
+        let ordinals = if !self.is_ordered {
+            surplus.extend(self.next_to_update());
+            surplus
+        } else if self.first_unavailable().is_some() {
+            Vec::new()
+        } else if let Some(highest) = surplus.pop() {
+            // An unavailable pod goes only if it is the last unavailable one.
+            let may_go = self.is_available(highest) || surplus.iter().all(|ordinal| self.is_available(*ordinal));
+            Vec::from_iter(may_go.then_some(highest))
+        } else {
+            Vec::from_iter(self.next_to_update())
+        };
+        let pods = ordinals.iter().rev().map(|ordinal| self.pods[ordinal]).filter(|entry| entry.is_active());
+        self.round.ended.iter().chain(pods).cloned().collect()
+    }
+
+    /// The highest outdated pod, once all pods above it are available. Both management policies update one pod at a time.
+    fn next_to_update(&self) -> Option<i64> {
+        if self.spec["updateStrategy"]["type"] == "OnDelete" {
+            return None;
+        }
+        for ordinal in (self.partition..self.wanted.end).rev() {
+            if !is_of(self.pods.get(&ordinal)?, &self.round.history.newest) {
+                return Some(ordinal);
+            }
+            if !self.is_available(ordinal) {
+                break;
+            }
+        }
+        None
+    }
+
+    fn create(&self, batches: &mut Batches, actions: &mut Vec<Action>) {
+        let set = &self.round.set;
+        let open = match self.first_unavailable() {
+            None => return,
+            Some(first) if self.is_ordered => first..first + 1,
+            Some(first) => first..self.wanted.end,
+        };
+        let (mut obstacle, mut creations) = (None, Vec::new());
+        let free = open.filter(|ordinal| !self.pods.contains_key(ordinal)).filter(|ordinal| {
+            let Some(why) = self.obstacle(*ordinal) else { return true };
+            obstacle.get_or_insert_with(|| format!("Pod {} waits: {why}", self.pod_key(*ordinal).name));
+            false
+        });
+        batches.create(set.object, set.selected(free.map(|ordinal| self.new_pod(ordinal))), &mut creations);
+        actions.extend(obstacle.map(|message| set.event(EventType::Warning, "FailedCreate", message)));
+        // A pod without a node may wait for a claim that was deleted after the pod's creation.
+        let unplaced = self.pods.range(self.wanted.clone()).filter_map(|(ordinal, entry)| {
+            (entry.is_active() && entry.pod.spec.node_name.is_empty()).then_some(*ordinal)
+        });
+        let new = creations.iter().filter_map(|action| Some(split(action.target())?.1));
+        actions.extend(unplaced.chain(new).flat_map(|ordinal| self.missing_claims(ordinal)).take(ACTIONS_MAX));
+        actions.extend(creations);
+    }
+
+    /// Why the pod of an ordinal cannot be created now.
+    fn obstacle(&self, ordinal: i64) -> Option<String> {
+        if self.round.context.view.object(&self.pod_key(ordinal)).is_some() {
+            return Some("a pod that does not belong to this StatefulSet has its name".into());
+        }
+        Some(format!("its claim {} is being deleted", self.doomed_claim(ordinal)?.name))
+    }
+
+    fn new_pod(&self, ordinal: i64) -> (ObjectKey, Value) {
+        let revision = if ordinal < self.partition { self.current } else { &self.round.history.newest };
+        let (set, key) = (&self.round.set, self.pod_key(ordinal));
+        let mut pod = set.pod_of(revision.template(), &format!("{}-", set.object.key().name), &key.name);
+        let labels = &mut pod["metadata"]["labels"];
+        labels[NAME_LABEL] = (*key.name).into();
+        labels[INDEX_LABEL] = ordinal.to_string().into();
+        labels[REVISION_LABEL] = revision.name().into();
+        pod["spec"]["hostname"] = (*key.name).into();
+        pod["spec"]["subdomain"] = self.spec["serviceName"].as_str().unwrap_or_default().into();
+        pod["spec"]["volumes"] = self.volumes(&pod["spec"]["volumes"], ordinal);
+        (key, pod)
+    }
+
+    /// A Service selects a single pod by these labels, so an adopted or edited pod gets them too.
+    fn restore_labels(&self) -> impl Iterator<Item = Action> {
+        let wrong = self.pods.iter().filter(|(_, entry)| *label(&entry.object, NAME_LABEL) != *entry.object.key().name);
+        wrong.map(|(ordinal, entry)| {
+            let labels = json!({NAME_LABEL: &*entry.object.key().name, INDEX_LABEL: ordinal.to_string()});
+            patch(&entry.object, None, json!({"metadata": {"labels": labels}}))
+        })
+    }
+
+    fn status(&self) -> Value {
+        let newest = &self.round.history.newest;
+        let pods = |counts: &dyn Fn(&PodEntry) -> bool| {
+            self.round.pods.iter().filter(|entry| entry.is_active() && counts(entry)).count() as i64
+        };
+        let (ready, updated) = (pods(&|entry| entry.pod.is_ready()), pods(&|entry| is_of(entry, newest)));
+        let is_complete = [self.pods.len() as i64, ready, updated] == [self.wanted.end - self.wanted.start; 3];
+        let current = if is_complete { newest } else { self.current };
+        json!({
+            "replicas": self.pods.len(),
+            "readyReplicas": count(ready),
+            "availableReplicas": pods(&|entry| self.round.is_available(entry)),
+            "currentReplicas": count(pods(&|entry| is_of(entry, current))),
+            "updatedReplicas": count(updated),
+            "currentRevision": current.name(),
+            "updateRevision": newest.name(),
+            "collisionCount": number(&self.round.set.value["status"]["collisionCount"], 0),
+        })
+    }
+}
+
+fn is_of(entry: &PodEntry, revision: &Revision) -> bool {
+    label(&entry.object, REVISION_LABEL) == revision.name()
+}

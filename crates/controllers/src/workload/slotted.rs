@@ -1,0 +1,142 @@
+//! The reconcile of workloads whose pods each fill a slot: an ordinal of a StatefulSet, or a node of a DaemonSet.
+//!
+//! It claims the pods, keeps the revisions, backs off failed pods for each slot, and writes the status. The kind decides about the slots.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_api::{Gvk, Object, ObjectKey, Uid};
+use coracle_store::View;
+use serde_json::Value;
+
+use super::{Batches, History, Hold, REST_PER_POD, Revision, Workload, min_ready};
+use crate::object::{label, patch_status, read, text};
+use crate::pod::PodEntry;
+use crate::{Action, Context, EventType, Failure, Outcome};
+
+/// The label that names a pod's revision.
+pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
+
+/// The data of one kind.
+#[derive(Debug)]
+pub(crate) struct Kind {
+    pub(crate) gvk: Gvk,
+    /// The label of a ControllerRevision that holds its hash.
+    pub(crate) hash_label: &'static str,
+    /// The value of [`REVISION_LABEL`] for the pods of a revision.
+    pub(crate) label_of: fn(&Revision) -> &str,
+    /// Whether a selected pod, the second argument, may belong to the set.
+    pub(crate) is_member: fn(&Object, &Object) -> bool,
+    /// The name of a pod's slot.
+    pub(crate) slot_of: fn(&View, &PodEntry) -> String,
+    /// The reason of the Event about a failed pod that is replaced.
+    pub(crate) failed_reason: &'static str,
+}
+
+/// The input of a kind's decision.
+#[derive(Debug)]
+pub(crate) struct Round<'a> {
+    pub(crate) context: Context<'a>,
+    pub(crate) set: Workload<'a>,
+    pub(crate) history: History,
+    /// All pods of the set.
+    pub(crate) pods: Vec<PodEntry>,
+    /// The ended pods whose back-off is over. The kind deletes them.
+    pub(crate) ended: Vec<PodEntry>,
+}
+
+impl Round<'_> {
+    /// Whether the pod stays, and has been ready for `minReadySeconds`.
+    pub(crate) fn is_available(&self, entry: &PodEntry) -> bool {
+        entry.is_active() && self.until_available(entry) == Some(Duration::ZERO)
+    }
+
+    fn until_available(&self, entry: &PodEntry) -> Option<Duration> {
+        Some(entry.pod.available_at(min_ready(self.set.value))?.saturating_since(self.context.now.wall))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    uid: Option<Uid>,
+    batches: Batches,
+    /// The slots whose pods failed lately.
+    holds: BTreeMap<String, Hold>,
+}
+
+/// A controller's memory of its sets. A new leader starts without it, which shortens back-offs.
+#[derive(Debug, Default)]
+pub(crate) struct Slotted(BTreeMap<ObjectKey, Progress>);
+
+impl Slotted {
+    /// Reconciles a set. `decide` adds the actions on pods, and returns the fields of the status.
+    pub(crate) fn reconcile(
+        &mut self,
+        kind: &Kind,
+        context: Context<'_>,
+        key: &ObjectKey,
+        decide: impl FnOnce(&Round<'_>, &mut Batches, &mut Vec<Action>) -> Value,
+    ) -> Outcome {
+        let Context { view, now } = context;
+        let Some((object, value)) = read(view, key).filter(|(set, _)| set.metadata().deletion_timestamp.is_none()) else {
+            self.forget(key);
+            return Outcome::default();
+        };
+        let progress = self.0.entry(key.clone()).or_default();
+        if progress.uid != object.metadata().uid {
+            *progress = Progress { uid: object.metadata().uid.clone(), ..Progress::default() };
+        }
+        let set = Workload { object: &object, value: &value, gvk: kind.gvk.clone(), finalizer: None };
+        let mut actions = Vec::new();
+        // An ended orphan still holds the name of its slot, so the set adopts it in order to replace it.
+        let pods = set.claim_where(view, |pod| (kind.is_member)(&object, pod), |_| true, &mut actions);
+        if !actions.is_empty() {
+            return actions.into();
+        }
+        progress.batches.report(view, &set, &mut actions);
+        let history = match History::of(view, &set, kind.hash_label) {
+            Ok(history) => history,
+            Err(first) => return [actions, first].concat().into(),
+        };
+        let (mut ended, mut waits, mut events) = (Vec::new(), Vec::new(), Vec::new());
+        for entry in pods.iter().filter(|entry| entry.pod.is_terminal() && !entry.is_going()) {
+            let hold = progress.holds.entry((kind.slot_of)(view, entry)).or_default();
+            if let Some((wait, _)) = hold.note(now, &object, std::slice::from_ref(entry)) {
+                waits.push(wait);
+            } else {
+                let message = format!("Replacing pod {}: its phase is {}", entry.object.key().name, entry.pod.status.phase);
+                events.push(set.event(EventType::Warning, kind.failed_reason, message));
+                ended.push(entry.clone());
+            }
+        }
+        progress.holds.retain(|_, hold| hold.is_recent(now));
+        let round = Round { context, set, history, pods, ended };
+        let mut changes = Vec::new();
+        let mut status = decide(&round, &mut progress.batches, &mut changes);
+        status["observedGeneration"] = object.metadata().generation.into();
+        let used = round.pods.iter().map(|entry| label(&entry.object, REVISION_LABEL));
+        let pruned = round.history.prune(&value, &used.chain([text(&status["currentRevision"])]).collect(), kind.label_of);
+        let rest = if changes.is_empty() {
+            progress.batches.start_over();
+            REST_PER_POD * round.pods.len() as u32
+        } else {
+            Duration::ZERO
+        };
+        // A refused action ends the list, and a quota may refuse pods for a long time.
+        actions.extend(patch_status(&object, &value, status).into_iter().chain(pruned).chain(changes).chain(events));
+        waits.extend(round.pods.iter().filter_map(|entry| round.until_available(entry)).filter(|wait| !wait.is_zero()));
+        Outcome { actions, requeue_after: waits.into_iter().min(), rest }
+    }
+
+    /// See [`crate::Controller::refused`].
+    pub(crate) fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        if let Some(progress) = self.0.get_mut(key) {
+            progress.batches.refused(failures);
+        }
+    }
+
+    /// See [`crate::Controller::forget`].
+    pub(crate) fn forget(&mut self, key: &ObjectKey) {
+        self.0.remove(key);
+    }
+}
