@@ -86,7 +86,11 @@ fn a_stateful_pod_that_its_node_refuses_is_replaced_until_it_runs() {
     let mut c = cluster(1, &format!("pod/rival spec={spec}"));
     c.apply(&format!("sts/db spec.template.spec={spec}"));
     c.advance(secs(10));
-    assert_eq!(at(&c, "pod/db-0", "/status/phase"), "Failed");
+    assert_eq!(at(&c, "pod/db-0", "/status/reason"), "NodePorts");
+    let mut datagrams = spec;
+    datagrams["containers"][0]["ports"][0]["protocol"] = "UDP".into();
+    c.apply(&format!("pod/datagrams spec={datagrams}"));
+    c.run_until_within(secs(5), |c| ready_pods(c) == 2);
     c.delete("pod/rival", Propagation::Background);
     c.run_until_within(mins(1), |c| at(c, "sts/db", "/status/readyReplicas") == 1);
 }

@@ -5,13 +5,16 @@
 //! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use coracle_api::selector::{Operator, Requirement};
+use coracle_api::selector::NodeTerm;
 use coracle_api::{Quantity, Uid};
 use serde_json::Value;
 
 use crate::NodeConfig;
 use crate::pod_spec::PodView;
+use crate::pod_worker::host_ports;
+use crate::runtime::HostPort;
 
 /// Resources of this domain are settings of a pod's runtime, not something a node runs out of.
 const OWN_DOMAIN: &str = "coracle.dev/";
@@ -31,6 +34,8 @@ type Amounts = BTreeMap<String, i64>;
 /// What the pods of a node ask for together: a node may have ten thousand of them, which nobody adds up for each new one.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
+    /// The pod that holds each host port, by number, UDP and address.
+    ports: BTreeMap<(u16, bool, Option<IpAddr>), Uid>,
     pods: BTreeMap<Uid, Amounts>,
     used: Amounts,
 }
@@ -42,11 +47,22 @@ impl Ledger {
             let own = requests(&pod.value["spec"]);
             combine(&mut self.used, own.clone(), i64::saturating_add);
             self.pods.insert(pod.uid.clone(), own);
+            for port in host_ports(pod) {
+                self.ports.insert((port.host_port, port.udp, port.address), pod.uid.clone());
+            }
         }
+    }
+
+    /// A port without an address is open on all of them.
+    fn is_taken(&self, port: &HostPort) -> bool {
+        let from = self.ports.range((port.host_port, port.udp, None)..).map(|(taken, _)| *taken);
+        from.take_while(|(number, udp, _)| (*number, *udp) == (port.host_port, port.udp))
+            .any(|(.., address)| address.zip(port.address).is_none_or(|(taken, wanted)| taken == wanted))
     }
 
     /// A pod takes up none any more.
     pub(crate) fn remove(&mut self, uid: &Uid) {
+        self.ports.retain(|_, holder| holder != uid);
         combine(&mut self.used, self.pods.remove(uid).unwrap_or_default(), i64::saturating_sub);
     }
 }
@@ -75,6 +91,10 @@ pub(crate) fn check(
     if !selects(spec, &config.name, labels) {
         let message = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         return Err(Rejection { reason: "NodeAffinity", message: message.into() });
+    }
+    if host_ports(pod).iter().any(|port| others.is_taken(port)) {
+        let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
+        return Err(Rejection { reason: "NodePorts", message: message.into() });
     }
     let os = spec["os"]["name"].as_str();
     if os.is_some_and(|os| labels.get("kubernetes.io/os").is_some_and(|own| own != os)) {
@@ -161,33 +181,7 @@ fn selects(spec: &Value, name: &str, labels: &BTreeMap<String, String>) -> bool 
     let selector = spec["nodeSelector"].as_object().into_iter().flatten();
     let selected = selector.into_iter().all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str());
     let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    selected && (required.is_null() || items(&required["nodeSelectorTerms"]).any(|term| meets(term, name, labels)))
-}
-
-/// Whether a node meets all of a term; a term without requirements means no node.
-fn meets(term: &Value, name: &str, labels: &BTreeMap<String, String>) -> bool {
-    let fields = BTreeMap::from([("metadata.name".to_owned(), name.to_owned())]);
-    let holds = |list: &Value, of: &BTreeMap<String, String>| {
-        items(list).all(|expression| requirement(expression).is_some_and(|requirement| requirement.matches(of)))
-    };
-    let (expressions, on_fields) = (&term["matchExpressions"], &term["matchFields"]);
-    items(expressions).chain(items(on_fields)).next().is_some()
-        && holds(expressions, labels)
-        && holds(on_fields, &fields)
-}
-
-fn requirement(expression: &Value) -> Option<Requirement> {
-    let operator = match expression["operator"].as_str()? {
-        "In" => Operator::In,
-        "NotIn" => Operator::NotIn,
-        "Exists" => Operator::Exists,
-        "DoesNotExist" => Operator::DoesNotExist,
-        "Gt" => Operator::GreaterThan,
-        "Lt" => Operator::LessThan,
-        _ => return None,
-    };
-    let values = items(&expression["values"]).filter_map(|value| value.as_str().map(str::to_owned)).collect();
-    Some(Requirement { key: expression["key"].as_str()?.to_owned(), operator, values })
+    selected && (required.is_null() || items(&required["nodeSelectorTerms"]).any(|term| NodeTerm::of(term).matches(name, labels)))
 }
 
 fn items(value: &Value) -> impl Iterator<Item = &Value> {

@@ -27,6 +27,7 @@ use crate::{ContainerCheckpoint, EventType, PodCheckpoint, storage, volume};
 
 use report::Report;
 use setup::{Sandbox, VolumeState};
+pub(crate) use setup::host_ports;
 use tokens::Tokens;
 
 /// What a sidecar has at least to end by itself when the others have used up the pod's grace.

@@ -1,4 +1,4 @@
-//! Selectors of nodes. The scheduler and the DaemonSet controller must agree on them.
+//! Selectors of nodes. The scheduler, the node and the DaemonSet controller must agree on them.
 
 use std::collections::BTreeMap;
 

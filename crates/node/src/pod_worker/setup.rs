@@ -315,7 +315,7 @@ fn namespaces(pod: &PodView) -> Namespaces {
 }
 
 /// The ports of the node that the pod's containers ask for.
-fn host_ports(pod: &PodView) -> Vec<HostPort> {
+pub(crate) fn host_ports(pod: &PodView) -> Vec<HostPort> {
     let ports = pod.containers().flat_map(|(_, container)| container.ports.iter().flatten());
     let host_port = |port: &k8s_openapi::api::core::v1::ContainerPort| {
         Some(HostPort {
