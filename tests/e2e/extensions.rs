@@ -1,7 +1,7 @@
 //! A container that extends the API: as an admission webhook and as an aggregated API server, over TLS through its Service.
 
 use base64::Engine as _;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::containers::create;
 use crate::harness::{Cluster, Docker, Options, User, eventually};
@@ -52,6 +52,7 @@ fn a_container_serves_a_webhook_and_an_aggregated_api_through_its_service() {
     assert!(cluster.kubectl_fails("get fish --as=jane").contains("Forbidden"));
     cluster.write("nemo.yaml", "apiVersion: sea.example.com/v1\nkind: Fish\nmetadata: {name: nemo}\n");
     assert_eq!(cluster.kubectl("create -f nemo.yaml").trim(), "fish.sea.example.com/nemo created");
+    an_autoscaler_follows_an_external_metric(&cluster, service);
 
     let mut hook = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
         "metadata": {"name": "sea"}, "webhooks": [{
@@ -74,4 +75,23 @@ fn a_container_serves_a_webhook_and_an_aggregated_api_through_its_service() {
     assert!(cluster.kubectl_fails("create secret generic late").contains("no endpoints available for service \"sea\""));
     cluster.kubectl("delete validatingwebhookconfiguration sea");
     cluster.kubectl("create secret generic late");
+}
+
+fn an_autoscaler_follows_an_external_metric(cluster: &User, mut service: Value) {
+    const NAME: &str = "v1beta1.external.metrics.k8s.io";
+    service["metadata"]["name"] = NAME.into();
+    service["spec"]["group"] = "external.metrics.k8s.io".into();
+    service["spec"]["version"] = "v1beta1".into();
+    cluster.apply(&service.to_string());
+    cluster.kubectl(&format!("wait apiservice/{NAME} --for=condition=Available"));
+    cluster.kubectl("create deployment boats --image=127.0.0.1:9/absent:1");
+    let metric = json!({"metric": {"name": "catch", "selector": {"matchLabels": {"sea": "north"}}}, "target": {"type": "AverageValue", "averageValue": 10}});
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "boats"});
+    let spec =
+        json!({"scaleTargetRef": target, "maxReplicas": 9, "metrics": [{"type": "External", "external": metric}]});
+    cluster.apply(&json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "boats"}, "spec": spec}).to_string());
+    let path = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers/boats";
+    cluster
+        .wait("the autoscaler wants three replicas", path, |autoscaler| autoscaler["status"]["desiredReplicas"] == 3);
+    cluster.kubectl(&format!("delete apiservice/{NAME}"));
 }

@@ -42,6 +42,7 @@ mod rollout;
 mod services;
 mod sessions;
 mod starts;
+mod storage;
 mod terminals;
 mod top;
 mod upgrade;
@@ -86,6 +87,7 @@ fn main() -> ExitCode {
         services::TESTS,
         sessions::TESTS,
         starts::TESTS,
+        storage::TESTS,
         terminals::TESTS,
         top::TESTS,
         upgrade::TESTS,

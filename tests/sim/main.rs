@@ -2,6 +2,7 @@
 
 #![expect(clippy::needless_raw_string_hashes, reason = "expect-test writes them")]
 
+mod budgets;
 mod containers;
 mod crashes;
 mod definitions;
@@ -17,6 +18,7 @@ mod placement;
 mod policies;
 mod rollouts;
 mod scale;
+mod storage;
 mod swarm;
 mod webhooks;
 

@@ -21,6 +21,7 @@ pub mod openapi;
 pub mod patch;
 pub mod protobuf;
 pub mod quantity;
+pub mod quota;
 pub mod registry;
 mod request;
 pub mod resources;
@@ -28,6 +29,7 @@ pub mod schema;
 pub mod selector;
 pub mod settings;
 mod status;
+pub mod storage;
 pub mod yaml;
 
 pub use canonical::{canonical_json, write_canonical_json};

@@ -5,6 +5,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde_json::Value;
+
 /// An amount, exact to a billionth, in -2^63..2^63 whole units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Quantity {
@@ -87,6 +89,26 @@ impl Quantity {
         } else {
             quantity.format_decimal()
         })
+    }
+
+    /// The amount that a JSON text or number stands for.
+    pub fn of(value: &Value) -> Option<Self> {
+        match value {
+            Value::String(text) => text.parse().ok(),
+            Value::Number(number) => number.to_string().parse().ok(),
+            _ => None,
+        }
+    }
+
+    /// Units as a float, for ratios.
+    pub fn as_f64(self) -> f64 {
+        self.nanos as f64 / NANO as f64
+    }
+
+    /// The canonical text, with a binary suffix where `model` has one and the amount allows it.
+    pub fn written_like(self, model: &Value) -> String {
+        let is_binary = model.as_str().is_some_and(|text| text.ends_with('i')) && self.nanos % (1024 * NANO) == 0;
+        if is_binary { self.format_binary() } else { self.format_decimal() }
     }
 
     fn format_binary(self) -> String {

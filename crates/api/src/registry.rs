@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 use crate::schema::{Schema, TypeId};
 use crate::{GroupResource, GroupVersion, Gvk, Object};
 
+mod autoscaler_view;
 mod definition;
 mod event_view;
 mod table;
@@ -58,9 +59,13 @@ pub struct Resource {
 }
 
 impl Resource {
-    /// Whether its objects are stored as another group's: `events.k8s.io` shows the Events of the core group.
+    /// Whether its objects are stored in another form: `events.k8s.io` shows core Events, and `autoscaling/v1` shows version 2.
     pub fn is_view(&self) -> bool {
-        self.gvk.group_version.group != self.group_resource.group
+        self.gvk.group_version.group != self.group_resource.group || self.is_autoscaler_v1()
+    }
+
+    fn is_autoscaler_v1(&self) -> bool {
+        self.group_resource == crate::resources::HORIZONTAL_POD_AUTOSCALERS && self.gvk.group_version.version == "v1"
     }
 
     /// What messages call it: its own group, also where its objects are stored as another group's.

@@ -41,6 +41,10 @@ const CONTAINERS: Bounds = &[
 const AFFINITY: Bounds =
     &[("requiredDuringSchedulingIgnoredDuringExecution", 64), ("preferredDuringSchedulingIgnoredDuringExecution", 64)];
 const SERVICE: Bounds = &[("ports", 1_000), ("externalIPs", 256), ("loadBalancerSourceRanges", 1_000)];
+const AUTOSCALER: Bounds = &[("metrics", 64), ("behavior.scaleUp.policies", 64), ("behavior.scaleDown.policies", 64)];
+const QUOTA: Bounds = &[("hard", 1_000), ("scopes", 64), ("scopeSelector.matchExpressions", 64)];
+const LIMIT_RANGE: Bounds =
+    &[("limits", 64), ("limits.min", 256), ("limits.max", 256), ("limits.maxLimitRequestRatio", 256)];
 const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
 /// The bytes of all CEL expressions of one claim. Validation compiles each of them.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
@@ -70,6 +74,13 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         ("batch", "cronjobs") => check_pod("spec.jobTemplate.spec.template.spec", check),
         ("apps" | "batch", _) | ("", "replicationcontrollers") => check_pod("spec.template.spec", check),
         ("", "services") => check(&["spec"], SERVICE),
+        ("", "limitranges") => check(&["spec"], LIMIT_RANGE),
+        ("", "resourcequotas") => {
+            check(&["spec"], QUOTA);
+            check(&["status"], &[("hard", 1_000), ("used", 1_000)]);
+        }
+        ("", "persistentvolumeclaims" | "persistentvolumes") => check(&["spec"], &[("accessModes", 64)]),
+        ("autoscaling", _) => check(&["spec"], AUTOSCALER),
         ("networking.k8s.io", "ingresses") => check(&["spec"], INGRESS),
         ("resource.k8s.io", "resourceclaims") => check_claim("spec", object, old, &mut causes),
         ("resource.k8s.io", "resourceclaimtemplates") => check_claim("spec.spec", object, old, &mut causes),

@@ -1,6 +1,6 @@
 //! Every refusal as a `Status`: field errors in Kubernetes' words, and what the store refused.
 
-use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
+use coracle_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, POD_DISRUPTION_BUDGETS};
 use coracle_api::{Cause, GroupResource, ObjectKey, Reason, Resource, Status, StatusDetails};
 use coracle_store::Refused;
 
@@ -105,6 +105,9 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
     match refused {
         Refused::Exists(_) => Status::already_exists(group_resource, &key.name),
         Refused::Gone(gone) => Status::not_found(&gone.resource, &gone.name),
+        Refused::Modified(budget) if budget.resource == POD_DISRUPTION_BUDGETS && budget != *key => {
+            crate::subresource::eviction::budget::busy(&budget.name)
+        }
         Refused::Modified(_) => Status::modified(group_resource, &key.name),
         Refused::Terminating(definition) if definition.resource == CUSTOM_RESOURCE_DEFINITIONS => {
             crate::custom::terminating(group_resource, &key.name)

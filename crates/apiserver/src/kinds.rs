@@ -6,6 +6,7 @@
 mod addresses;
 mod admission_policy;
 mod api_service;
+mod autoscaler;
 mod config_map;
 mod controller_revision;
 mod csi;
@@ -13,6 +14,7 @@ pub(crate) mod custom_resource_definition;
 mod deployment;
 mod descriptions;
 mod device;
+mod disruption_budget;
 mod endpoint_slice;
 mod endpoints;
 mod event;
@@ -21,14 +23,18 @@ mod ingress;
 mod ingress_class;
 mod job;
 mod lease;
+mod limit_range;
 mod metrics;
 mod namespace;
 mod network_policy;
 mod node;
+mod persistent_volume;
+mod persistent_volume_claim;
 pub(crate) mod pod;
 mod pod_template;
 mod priority_class;
 mod replica_set;
+mod resource_quota;
 mod role;
 mod role_binding;
 mod runtime_class;
@@ -114,6 +120,12 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("networking.k8s.io", "servicecidrs") => once!(addresses::service_cidr()),
         ("flowcontrol.apiserver.k8s.io", "flowschemas") => once!(flow_control::flow_schema()),
         ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => once!(flow_control::priority_level()),
+        ("autoscaling", "horizontalpodautoscalers") => once!(autoscaler::rules()),
+        ("policy", "poddisruptionbudgets") => once!(disruption_budget::rules()),
+        ("", "limitranges") => once!(limit_range::rules()),
+        ("", "resourcequotas") => once!(resource_quota::rules()),
+        ("", "persistentvolumeclaims") => once!(persistent_volume_claim::rules()),
+        ("", "persistentvolumes") => once!(persistent_volume::rules()),
         ("storage.k8s.io", "csidrivers") => once!(csi::driver()),
         ("storage.k8s.io", "csinodes") => once!(csi::node()),
         ("storage.k8s.io", "csistoragecapacities") => once!(csi::storage_capacity()),

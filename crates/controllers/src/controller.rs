@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api::events::{EventRecord, EventWrite};
 use coracle_api::resources::EVENTS;
-use coracle_api::{GroupResource, Object, ObjectKey, Revision, Status, Uid};
+use coracle_api::{GroupResource, Object, ObjectKey, Response, Revision, Status, Uid};
 use coracle_base::Now;
 use coracle_store::View;
 use serde_json::Value;
@@ -123,6 +123,15 @@ pub enum Action {
         /// The node.
         node: String,
     },
+    /// GET data that no view has, such as metrics. [`Controller::fetched`] gets the answer, a refusal too.
+    Get {
+        /// The object that the data is for.
+        key: ObjectKey,
+        /// The path, not escaped.
+        path: String,
+        /// The query's names and values.
+        query: Vec<(&'static str, String)>,
+    },
     /// Record an Event.
     Event(EventRecord),
 }
@@ -134,6 +143,7 @@ impl Action {
             Self::Create { key, .. }
             | Self::Update { key, .. }
             | Self::Patch { key, .. }
+            | Self::Get { key, .. }
             | Self::Delete { key, .. } => key,
             Self::Bind { pod, .. } => pod,
             Self::Event(record) => &record.regarding,
@@ -148,6 +158,7 @@ impl Action {
             Self::Patch { .. } => Verb::Patch,
             Self::Delete { .. } => Verb::Delete,
             Self::Bind { .. } => Verb::Bind,
+            Self::Get { .. } => Verb::Get,
             Self::Event(_) => Verb::Event,
         }
     }
@@ -178,6 +189,7 @@ pub enum Verb {
     Patch,
     Delete,
     Bind,
+    Get,
     Event,
 }
 
@@ -233,6 +245,9 @@ pub trait Controller: fmt::Debug + Send {
     /// Is told what was refused of the key's last actions, before the key is reconciled again: to report it
     /// (`FailedCreate`), or to choose another way (a name that is taken).
     fn refused(&mut self, _key: &ObjectKey, _failures: &[Failure]) {}
+
+    /// Gets the answer to the [`Action::Get`] at this index of the key's last actions. The key is reconciled again after the last answer.
+    fn fetched(&mut self, _key: &ObjectKey, _index: usize, _response: &Response) {}
 
     /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be half changed. A controller that
     /// remembers something of each key implements this method; what it remembers of others is untouched by a reconcile.

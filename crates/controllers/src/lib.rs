@@ -10,22 +10,28 @@ mod manager;
 mod object;
 mod pod;
 mod queue;
+mod scale;
 mod workload;
 
+mod autoscaler;
 mod cluster_role_aggregation;
 mod custom_resource_definition;
 mod deployment;
+mod disruption;
 mod endpoint_slice;
 mod endpoint_slice_mirroring;
 mod endpoints;
+mod ephemeral_volume;
 mod expiry;
 mod garbage_collector;
 mod job;
 mod namespace;
 mod node_lifecycle;
+mod persistent_volume;
 mod pod_garbage_collector;
 mod policy_status;
 mod replica_set;
+mod resource_quota;
 mod service;
 mod service_account;
 mod service_load_balancer;
@@ -37,23 +43,28 @@ mod testing;
 
 use coracle_base::Rng;
 
+pub use autoscaler::AutoscalerController;
 pub use cluster_role_aggregation::ClusterRoleAggregationController;
 pub use controller::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch, Watched};
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 pub use custom_resource_definition::{CrdFinalizer, CrdNamingController};
 pub use deployment::DeploymentController;
+pub use disruption::DisruptionController;
 pub use endpoint_slice::EndpointSliceController;
 pub use endpoint_slice_mirroring::EndpointSliceMirroringController;
 pub use endpoints::EndpointsController;
+pub use ephemeral_volume::EphemeralVolumeController;
 pub use expiry::ExpiryController;
 pub use garbage_collector::GarbageCollector;
 pub use job::JobController;
 pub use manager::{Manager, Work, WorkId};
 pub use namespace::NamespaceController;
 pub use node_lifecycle::NodeLifecycleController;
+pub use persistent_volume::PersistentVolumeController;
 pub use pod_garbage_collector::PodGarbageCollector;
 pub use policy_status::PolicyStatusController;
 pub use replica_set::ReplicaSetController;
+pub use resource_quota::ResourceQuotaController;
 pub use service_account::{RootCaPublisher, ServiceAccountController};
 pub use service_load_balancer::ServiceLoadBalancerController;
 pub use taint_eviction::TaintEvictionController;
@@ -75,6 +86,11 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(NodeLifecycleController::default()),
         Box::new(TaintEvictionController::default()),
         Box::new(PodGarbageCollector::default()),
+        Box::new(PersistentVolumeController::default()),
+        Box::new(EphemeralVolumeController::default()),
+        Box::new(DisruptionController),
+        Box::new(ResourceQuotaController),
+        Box::new(AutoscalerController::default()),
         Box::new(CrdNamingController),
         Box::new(CrdFinalizer),
         Box::new(GarbageCollector),

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api::{GroupResource, Object, ObjectKey, Reason, Status};
+use coracle_api::{GroupResource, Object, ObjectKey, Reason, Response, Status};
 use coracle_base::{Instant, Now, caught};
 use coracle_store::{Change, Sweep, View};
 
@@ -143,6 +143,16 @@ impl Manager {
         }
         works.append(&mut self.faults);
         works
+    }
+
+    /// The action at `index` of `id` was answered. The controller hears only of the answers to its reads.
+    pub fn answered(&mut self, id: WorkId, index: usize, response: &Response) {
+        if let Some(InFlight { slot, attempts, .. }) = self.in_flight.get(&id)
+            && matches!(attempts.get(index), Some((Verb::Get, _)))
+        {
+            self.controllers[slot.0].fetched(&slot.1, index, response);
+            self.busy.insert(slot.clone(), true);
+        }
     }
 
     /// The actions of `id` came to these results, in their order. An id of before a [`Self::resync`] of another leader is ignored.
@@ -282,7 +292,7 @@ impl Manager {
 /// Refusals that mean the world is already as wanted, or that are not worth another try.
 fn is_harmless(failure: &Failure) -> bool {
     match failure.verb {
-        Verb::Event => true,
+        Verb::Event | Verb::Get => true,
         Verb::Delete => failure.status.reason == Some(Reason::NotFound),
         Verb::Create | Verb::Update | Verb::Patch | Verb::Bind => false,
     }

@@ -7,7 +7,7 @@ use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::{Action, Patch};
+use crate::{Action, EventRecord, EventType, Patch};
 
 /// An object as a value, out of the view's cache.
 pub(crate) fn value_of(view: &View, object: &Arc<Object>) -> Option<Arc<Value>> {
@@ -113,6 +113,16 @@ pub(crate) fn delete(object: &Object, propagation: Option<&'static str>) -> Acti
         propagation,
         grace_period: None,
     }
+}
+
+/// An Event of type `Normal` about an object.
+pub(crate) fn notice(object: &Object, reason: &'static str, message: impl Into<String>) -> Action {
+    Action::Event(EventRecord::new(object.key(), object.metadata().uid.as_ref(), EventType::Normal, reason, message))
+}
+
+/// An Event of type `Warning` about an object.
+pub(crate) fn warning(object: &Object, reason: &'static str, message: impl Into<String>) -> Action {
+    Action::Event(EventRecord::new(object.key(), object.metadata().uid.as_ref(), EventType::Warning, reason, message))
 }
 
 /// A whole number of an object, or what it is without one.

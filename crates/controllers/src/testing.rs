@@ -16,12 +16,13 @@ use crate::{Action, Context, Controller, Manager, Patch};
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
 
-const KINDS: [(&str, GroupResource, Gvk); 15] = [
+const KINDS: [(&str, GroupResource, Gvk); 16] = [
     ("clusterrole", r::CLUSTER_ROLES, r::CLUSTER_ROLE),
     ("cm", r::CONFIG_MAPS, r::CONFIG_MAP),
     ("deployment", r::DEPLOYMENTS, r::DEPLOYMENT),
     ("endpoints", r::ENDPOINTS, r::ENDPOINTS_KIND),
     ("slice", r::ENDPOINT_SLICES, r::ENDPOINT_SLICE),
+    ("hpa", r::HORIZONTAL_POD_AUTOSCALERS, r::HORIZONTAL_POD_AUTOSCALER),
     ("job", r::JOBS, r::JOB),
     ("namespace", r::NAMESPACES, r::NAMESPACE),
     ("node", r::NODES, r::NODE),
@@ -271,7 +272,7 @@ impl World {
                 }
                 self.delete(key, *propagation)?;
             }
-            Action::Bind { .. } | Action::Event(_) => {}
+            Action::Bind { .. } | Action::Get { .. } | Action::Event(_) => {}
         }
         Ok(())
     }
@@ -354,6 +355,7 @@ pub(crate) fn describe(action: &Action) -> String {
         }
         Action::Patch { .. } => format!("patch {name}"),
         Action::Delete { .. } => format!("delete {name}"),
+        Action::Get { path, .. } => format!("get {path}"),
         Action::Bind { node, .. } => format!("bind {name} {node}"),
         Action::Event(event) => format!("event {name} {} {} {}", event.event_type, event.reason, event.message),
     }

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_api::Status;
-use coracle_apiserver::aggregator::{Backend, FRONT_PROXY};
+use bytes::Bytes;
+use coracle_api::{Reason, Request, Response, Status, UserInfo};
+use coracle_apiserver::aggregator::{Backend, FRONT_PROXY, Probe};
 use coracle_apiserver::{WebhookCall, WebhookOutcome, WebhookScript};
-use coracle_network::extension::{Client, Server};
+use coracle_network::extension::{Client, Server, name_user};
 use futures_util::future::join_all;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
@@ -73,6 +74,26 @@ impl Extensions {
 }
 
 impl Process {
+    /// Answers a controller's read from an aggregated API server, such as a metrics adapter. 503 where the server does not answer.
+    pub(crate) async fn read_aggregated(&self, backend: Backend, request: &Request) -> Response {
+        let query: Vec<String> =
+            request.query.iter().map(|(name, value)| format!("{name}={}", escaped(value))).collect();
+        let target = format!("{}?{}", escaped(&request.path), query.join("&"));
+        let outcome = self.fetch_aggregated(backend, &target, &request.user).await;
+        outcome.unwrap_or_else(|why| Status::failure(503, Some(Reason::ServiceUnavailable), why).into())
+    }
+
+    /// One GET in a user's name, within the time and the size of an availability check.
+    async fn fetch_aggregated(&self, backend: Backend, target: &str, user: &UserInfo) -> WebhookOutcome {
+        let server = self.extensions.server(backend).map_err(|status| status.message)?;
+        let request = http::Request::get(target).header(ACCEPT, "application/json").body(Bytes::new());
+        let mut request = request.map_err(|error| error.to_string())?;
+        name_user(request.headers_mut(), user).map_err(|error| error.to_string())?;
+        let fetching =
+            Box::pin(self.extensions.client.fetch(&self.data_plane, &server, request, Probe::ANSWER_BYTES_MAX));
+        tokio::time::timeout(Probe::TIMEOUT, fetching).await.unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+    }
+
     /// Calls webhooks in parallel, and returns their outcomes in the same order.
     ///
     /// # Errors
@@ -89,6 +110,13 @@ impl Process {
         let outcomes = self.shutdown.run_until_cancelled(join_all(calls.iter().map(|one| call(self, one)))).await;
         outcomes.filter(|_| !self.shutdown.is_cancelled()).ok_or_else(stopping)
     }
+}
+
+fn escaped(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._*".contains(&byte);
+    text.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
 }
 
 async fn call(process: &Process, call: &WebhookCall) -> WebhookOutcome {

@@ -81,6 +81,8 @@ mod tls;
 mod tokens;
 mod tunnel;
 mod usage;
+#[cfg(feature = "wasm")]
+mod volumes;
 
 pub use audit::AuditOptions;
 pub use backup::{BackupSummary, inspect_backup, restore_backup};

@@ -303,7 +303,13 @@ impl Process {
 
     /// The same for a request of the control plane: its transactions count in the term of its lead only.
     pub(crate) async fn respond_in_term(&self, request: Request, term: u64) -> Response {
-        Self::whole(self.answer_in_term(request, Some(term), None).await)
+        let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
+        match (self.answer_in_term(request, Some(term), None).await, read) {
+            (Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {
+                self.read_aggregated(backend, &read).await
+            }
+            (answer, _) => Self::whole(answer),
+        }
     }
 
     fn whole(answer: Answer) -> Response {

@@ -168,6 +168,9 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 /// When the Engine cannot be reached, or says why something stays.
 #[cfg(feature = "docker")]
 pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
-    let removed = coracle_runtime_docker::remove_files(socket.to_owned(), directory.join("docker")).await;
-    removed.map_err(|why| Error::new(ErrorKind::DataDirectory, format!("the files of containers stay: {why}")))
+    for folder in ["docker", crate::volumes::VOLUMES] {
+        let removed = coracle_runtime_docker::remove_files(socket.to_owned(), directory.join(folder)).await;
+        removed.map_err(|why| Error::new(ErrorKind::DataDirectory, format!("the files of containers stay: {why}")))?;
+    }
+    Ok(())
 }

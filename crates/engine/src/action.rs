@@ -75,6 +75,9 @@ pub(crate) fn request(registry: &Registry, user: UserInfo, manager: &str, action
             });
             new(Method::Post, path(registry, &pod, Some("binding"))?).json(body)
         }
+        Action::Get { path, query, .. } => {
+            query.into_iter().fold(new(Method::Get, path), |request, (name, value)| request.query(name, value))
+        }
         Action::Event(_) => return None,
     })
 }

@@ -7,9 +7,9 @@ use std::net::Ipv4Addr;
 
 use coracle_api::resources::{
     CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, ROLES, RUNTIME_CLASSES,
-    SERVICE_CIDRS, SERVICES,
+    SERVICE_CIDRS, SERVICES, STORAGE_CLASSES,
 };
-use coracle_api::{GroupResource, ObjectKey};
+use coracle_api::{GroupResource, ObjectKey, storage};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::aggregator::FRONT_PROXY;
 use coracle_controllers::Action;
@@ -23,7 +23,8 @@ const DNS_PREFIX_MAX: u8 = 27;
 /// What has to be done for all of it to be there, in order: what later ones need comes first.
 pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
     let dns = dns(view, options);
-    let missing = wanted(options).into_iter().chain([dns]).filter(|(key, _)| view.object(key).is_none());
+    let missing =
+        wanted(options).into_iter().chain([dns]).chain(local_class(view)).filter(|(key, _)| view.object(key).is_none());
     let creations = missing.map(|(key, object)| Action::Create { key, object });
     creations.chain(roles::wanted(view)).collect()
 }
@@ -87,6 +88,18 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     );
     endpoints(options, first, &mut add);
     objects
+}
+
+/// The default StorageClass, unless the cluster has another default.
+fn local_class(view: &View) -> Option<(ObjectKey, Value)> {
+    let class = json!({
+        "kind": "StorageClass", "apiVersion": "storage.k8s.io/v1",
+        "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "provisioner": storage::LOCAL_DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+    });
+    storage::default_class(view.list(&STORAGE_CLASSES, None))
+        .is_none()
+        .then(|| (ObjectKey::new(STORAGE_CLASSES, "", "local"), class))
 }
 
 /// The ConfigMap from which aggregated API servers learn how to recognise this server and its users, and the Role that reads it.

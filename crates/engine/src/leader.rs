@@ -160,6 +160,9 @@ impl Leader {
                 if let Some(flying) = self.flights.get_mut(&flight) {
                     flying.results[index] = result;
                     flying.waiting -= 1;
+                    if let Origin::Controller(work) = flying.origin {
+                        self.manager.answered(work, index, response);
+                    }
                 }
                 self.advance(flight, now);
             }
@@ -228,6 +231,10 @@ impl Leader {
         match decision {
             Decision::Bind { pod, uid, node } => {
                 actions.push(Action::Bind { pod: pod.clone(), uid: uid.clone(), node: node.clone() });
+            }
+            Decision::Reserve { patches, .. } => {
+                let write = |(key, patch)| Action::Patch { key, subresource: None, patch: Patch::Merge(patch) };
+                actions.extend(patches.iter().cloned().map(write));
             }
             Decision::Unschedulable { victims, .. } => {
                 let patches =

@@ -1,5 +1,5 @@
-//! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps and Secrets that these name,
-//! and all Services and RuntimeClasses.
+//! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps, Secrets and claims that these name,
+//! the volumes of those claims, and all Services and RuntimeClasses.
 //!
 //! A feed serves every node of a process at once. It reads only views, so it lives as well beside a leader as beside a follower;
 //! for a node on another machine the same is a handful of watches.
@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::resources::{CONFIG_MAPS, NODES, PODS, RUNTIME_CLASSES, SECRETS, SERVICES};
-use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision, WatchEvent};
+use coracle_api::resources::{
+    CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICES,
+};
+use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision, WatchEvent, storage};
 use coracle_store::{Change, View};
 use serde_json::Value;
 
@@ -86,7 +88,9 @@ impl NodeFeed {
         if position == view.revision() {
             return (news, false);
         }
-        for resource in [NODES, SERVICES, RUNTIME_CLASSES, CONFIG_MAPS, SECRETS, PODS] {
+        for resource in
+            [NODES, SERVICES, RUNTIME_CLASSES, CONFIG_MAPS, SECRETS, PERSISTENT_VOLUMES, PERSISTENT_VOLUME_CLAIMS, PODS]
+        {
             if view.last_change(&resource) <= position {
                 continue;
             }
@@ -116,6 +120,11 @@ impl NodeFeed {
             let interested = match resource {
                 resource if *resource == NODES => *node == *key.name,
                 resource if [SERVICES, RUNTIME_CLASSES].contains(resource) => true,
+                resource if *resource == PERSISTENT_VOLUMES => {
+                    let mut claims =
+                        change.old.iter().chain(&change.new).filter_map(|volume| storage::claim_of(volume));
+                    claims.any(|claim| interests.counts.contains_key(&claim))
+                }
                 _ => interests.counts.contains_key(key),
             };
             if interested {
@@ -131,16 +140,22 @@ impl NodeFeed {
         let (before, after) = (node_of(&change.old), node_of(&change.new));
         if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&after), &change.new) {
             for key in interests.add(pod) {
-                if let Some(object) = view.object(&key) {
+                for object in with_volumes(view, &key) {
                     news.push((after.clone(), WatchEvent::Added(Arc::clone(object))));
                 }
             }
             let event = if before == after { WatchEvent::Modified } else { WatchEvent::Added };
             news.push((after, event(Arc::clone(pod))));
         } else if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&before), &change.old) {
-            interests.remove(pod.key());
+            let unused = interests.remove(pod.key());
             let last = pod.as_ref().clone().at(change.revision);
-            news.push((before, WatchEvent::Deleted(Arc::new(last))));
+            news.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
+            // The node hears no more of these claims, and a later pod must not mount from a stale copy.
+            for key in unused.iter().filter(|key| key.resource == PERSISTENT_VOLUME_CLAIMS) {
+                news.extend(
+                    with_volumes(view, key).map(|object| (before.clone(), WatchEvent::Deleted(Arc::clone(object)))),
+                );
+            }
         }
     }
 }
@@ -151,7 +166,8 @@ impl Interests {
         if self.by_pod.contains_key(pod.key()) {
             return Vec::new(); // what a pod names cannot change
         }
-        let named = references(&pod.key().namespace, &pod.fields(NAMES));
+        let mut named = references(&pod.key().namespace, &pod.fields(NAMES));
+        named.extend(storage::claims_of(pod));
         let mut new = Vec::new();
         for key in &named {
             let count = self.counts.entry(key.clone()).or_default();
@@ -164,16 +180,26 @@ impl Interests {
         new
     }
 
-    fn remove(&mut self, pod: &ObjectKey) {
+    /// Forgets a pod and returns the objects that no pod of the node names any more.
+    fn remove(&mut self, pod: &ObjectKey) -> Vec<ObjectKey> {
+        let mut unused = Vec::new();
         for key in self.by_pod.remove(pod).into_iter().flatten() {
             if let Some(count) = self.counts.get_mut(&key) {
                 *count -= 1;
                 if *count == 0 {
                     self.counts.remove(&key);
+                    unused.push(key);
                 }
             }
         }
+        unused
     }
+}
+
+/// The object of a key, after its volumes if it is a claim.
+fn with_volumes<'a>(view: &'a View, key: &ObjectKey) -> impl Iterator<Item = &'a Arc<Object>> {
+    let volumes = || view.indexed(&PERSISTENT_VOLUMES, storage::attribute::CLAIM, &storage::claim_attribute(key));
+    (key.resource == PERSISTENT_VOLUME_CLAIMS).then(volumes).into_iter().flatten().chain(view.object(key))
 }
 
 fn key(change: &Change) -> Option<&ObjectKey> {

@@ -182,7 +182,7 @@ impl NodeAgent {
         } else if *resource == NODES {
             self.node.watch(&object, deleted, &mut context);
         } else if Objects::keeps(resource) {
-            self.pods.object_changed(object.key());
+            self.pods.object_changed(&object);
             if deleted {
                 context.shared.objects.remove(object.key());
             } else {

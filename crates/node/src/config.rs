@@ -107,6 +107,8 @@ pub struct NodeConfig {
     pub cluster_domain: String,
     /// Whether pods get the ServiceAccount tokens of their volumes; not where no container reads files.
     pub service_account_tokens: bool,
+    /// Whether every bound claim counts as mounted, for a node whose containers open no file.
+    pub pretends_volumes: bool,
     /// The longest wait of a crash loop (`crashLoopBackOff.maxContainerRestartPeriod`), 1 s to 300 s.
     pub crash_loop_max: Duration,
 }
@@ -137,6 +139,7 @@ impl NodeConfig {
             processes_max: None,
             cluster_domain: "cluster.local".into(),
             service_account_tokens: false,
+            pretends_volumes: false,
             crash_loop_max: Duration::from_mins(5),
         }
     }
@@ -145,6 +148,7 @@ impl NodeConfig {
     #[must_use]
     pub fn fake(mut self) -> Self {
         self.container_runtime_version = "fake://1".into();
+        self.pretends_volumes = true;
         self.runtimes = BTreeMap::from([(RuntimeKind::Wasm, RuntimeInfo::fake())]);
         self
     }

@@ -354,7 +354,12 @@ impl Container {
             texts.iter().flatten().map(|text| environment.expand(text)).collect()
         };
         let mounts = self.spec.volume_mounts.iter().flatten().map(|mount| mount_of(mount, &environment));
-        let mounts = mounts.collect::<Result<Vec<Mount>, String>>()?;
+        let mut mounts = mounts.collect::<Result<Vec<Mount>, String>>()?;
+        for volume in crate::volume::claim::read_only(pod) {
+            for mount in &mut mounts {
+                mount.read_only |= mount.volume == volume;
+            }
+        }
         let ports =
             self.spec.ports.iter().flatten().filter(|port| matches!(port.protocol.as_deref(), None | Some("TCP")));
         Ok(ContainerSpec {

@@ -1,11 +1,13 @@
-//! The ConfigMaps, Secrets, Services and RuntimeClasses that the API server told of.
+//! The ConfigMaps, Secrets, claims, volumes, Services and RuntimeClasses that the API server told of.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use bytes::Bytes;
-use coracle_api::resources::{CONFIG_MAPS, RUNTIME_CLASSES, SECRETS, SERVICES};
+use coracle_api::resources::{
+    CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, SECRETS, SERVICES,
+};
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Revision};
 use serde_json::Value;
 
@@ -30,7 +32,8 @@ pub(crate) type Data = BTreeMap<String, Bytes>;
 impl Objects {
     /// Whether objects of a resource are kept here.
     pub(crate) fn keeps(resource: &GroupResource) -> bool {
-        [CONFIG_MAPS, RUNTIME_CLASSES, SECRETS, SERVICES].contains(resource)
+        [CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, SECRETS, SERVICES]
+            .contains(resource)
     }
 
     /// Takes an object, unless a newer state of it is known.
@@ -77,9 +80,14 @@ impl Objects {
         object["handler"].as_str().map(str::to_owned)
     }
 
+    /// Any object, decoded.
+    pub(crate) fn value(&self, key: &ObjectKey) -> Option<Value> {
+        self.by_key.get(key).map(|known| known.object.value(None))
+    }
+
     /// One Service.
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Option<Value> {
-        self.by_key.get(&ObjectKey::new(SERVICES, namespace, name)).map(|service| service.object.value(None))
+        self.value(&ObjectKey::new(SERVICES, namespace, name))
     }
 
     /// The Services of a namespace with their names, in name order.

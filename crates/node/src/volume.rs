@@ -1,5 +1,7 @@
 //! What a pod's volumes hold.
 
+pub(crate) mod claim;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -32,6 +34,9 @@ pub(crate) fn contents(
     downward: Downward<'_>,
     budget: &Budget,
 ) -> Result<VolumeSource, String> {
+    if volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() {
+        return claim::source(downward.pod, &volume.name, objects, downward.config, host_paths);
+    }
     let namespace = downward.pod.namespace();
     let mut files = Files {
         namespace,
@@ -71,9 +76,9 @@ pub(crate) fn contents(
     Ok(VolumeSource::Files(files.contents))
 }
 
-/// The ConfigMaps and Secrets that a pod reads, in volumes and variables, and the Secrets that it pulls images with.
+/// The claims, ConfigMaps and Secrets that a pod reads, in volumes and variables, and the Secrets that it pulls images with.
 pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
-    let mut keys = BTreeSet::new();
+    let mut keys: BTreeSet<_> = claim::keys(pod).collect();
     let mut config_map = |name: &str| keys.insert(ObjectKey::new(CONFIG_MAPS, pod.namespace(), name));
     let projections = || {
         let projected = pod.spec.volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref());

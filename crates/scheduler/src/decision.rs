@@ -29,6 +29,15 @@ pub enum Decision {
         /// The node.
         node: String,
     },
+    /// Tie its claims to the chosen node. The pod keeps its place there, and is decided on again when the claims change.
+    Reserve {
+        /// The pod.
+        pod: ObjectKey,
+        /// Its uid.
+        uid: Uid,
+        /// Merge patches of claims and volumes; none while an earlier reservation takes effect.
+        patches: Vec<(ObjectKey, Value)>,
+    },
     /// It cannot be placed now; the scheduler tries again when something relevant changes.
     Unschedulable {
         /// The pod.
@@ -51,13 +60,13 @@ impl Decision {
     /// The pod that it is about.
     pub fn pod(&self) -> &ObjectKey {
         match self {
-            Self::Bind { pod, .. } | Self::Unschedulable { pod, .. } => pod,
+            Self::Bind { pod, .. } | Self::Reserve { pod, .. } | Self::Unschedulable { pod, .. } => pod,
         }
     }
 
     fn uid(&self) -> &Uid {
         match self {
-            Self::Bind { uid, .. } | Self::Unschedulable { uid, .. } => uid,
+            Self::Bind { uid, .. } | Self::Reserve { uid, .. } | Self::Unschedulable { uid, .. } => uid,
         }
     }
 
@@ -77,6 +86,7 @@ impl Decision {
                 let message = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
                 vec![event(EventType::Normal, "Scheduled", "Binding", message)]
             }
+            Self::Reserve { .. } => Vec::new(),
             Self::Unschedulable { pod, uid, message, nominated, victims } => {
                 let failed = event(EventType::Warning, "FailedScheduling", "Scheduling", message.clone());
                 let node = nominated.as_deref().unwrap_or_default();

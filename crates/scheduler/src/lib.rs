@@ -16,6 +16,7 @@ mod resources;
 mod scheduler;
 mod score;
 mod terms;
+mod volumes;
 
 pub use decision::{Decision, Victim};
 pub use events::{SchedulerEvent, SeriesRecorder};

@@ -1,6 +1,8 @@
 //! What the scheduler knows of a pod: read once, when the pod changes.
 
-use coracle_api::{Fields, Object, ObjectKey, Uid};
+use std::collections::BTreeSet;
+
+use coracle_api::{Fields, Object, ObjectKey, Uid, storage};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
@@ -58,6 +60,7 @@ pub(crate) struct PodInfo {
     /// Weighted terms; a negative weight keeps away.
     pub(crate) preferred_pods: Vec<(i64, PodTerm)>,
     pub(crate) spread: Vec<Spread>,
+    pub(crate) claims: BTreeSet<ObjectKey>,
 }
 
 /// What of a container does not say where it may run.
@@ -130,6 +133,7 @@ impl PodInfo {
             affinity: terms(&affinity["podAffinity"][REQUIRED]),
             anti_affinity: terms(&affinity["podAntiAffinity"][REQUIRED]),
             preferred_pods,
+            claims: storage::claims_of(object).collect(),
             spread: items(&spec["topologySpreadConstraints"]).iter().map(|c| Spread::of(c, labels)).collect(),
         })
     }

@@ -3,9 +3,14 @@
 //! Source of the order: <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_api::LabelSelector;
+use coracle_api::resources::POD_DISRUPTION_BUDGETS;
 use coracle_base::Timestamp;
+use coracle_store::View;
+use serde_json::Value;
 
 use crate::affinity::Surroundings;
 use crate::cluster_view::ClusterView;
@@ -27,7 +32,12 @@ pub(crate) enum Preemption {
 }
 
 /// Looks for room for a pod that no node takes, given why each does not.
-pub(crate) fn preempt(cluster: &mut ClusterView, pod: &Arc<PodInfo>, refusals: &[(Arc<str>, Refusal)]) -> Preemption {
+pub(crate) fn preempt(
+    view: &View,
+    cluster: &mut ClusterView,
+    pod: &Arc<PodInfo>,
+    refusals: &[(Arc<str>, Refusal)],
+) -> Preemption {
     if !pod.may_preempt {
         return Preemption::Hopeless("preemption: not eligible due to preemptionPolicy=Never.".into());
     }
@@ -47,11 +57,11 @@ pub(crate) fn preempt(cluster: &mut ClusterView, pod: &Arc<PodInfo>, refusals: &
             continue;
         }
         tried += 1;
-        let Some(victims) = victims_on(cluster, pod, node) else {
+        let Some(victims) = victims_on(view, cluster, pod, node) else {
             outcomes.push(reasons::NO_VICTIMS);
             continue;
         };
-        let cost = Cost::of(&victims);
+        let cost = Cost::of(view, &victims);
         if best.as_ref().is_none_or(|(least, ..)| cost < *least) {
             best = Some((cost, Arc::clone(node), victims));
         }
@@ -68,6 +78,7 @@ pub(crate) fn preempt(cluster: &mut ClusterView, pod: &Arc<PodInfo>, refusals: &
 /// How bad it is to lose these: the least is the best.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
+    broken_budgets: usize,
     highest_priority: i64,
     sum_of_priorities: i64,
     count: usize,
@@ -76,10 +87,11 @@ struct Cost {
 }
 
 impl Cost {
-    fn of(victims: &[Arc<PodInfo>]) -> Self {
+    fn of(view: &View, victims: &[Arc<PodInfo>]) -> Self {
         let highest_priority = victims.iter().map(|pod| pod.priority).max().unwrap_or(i64::MIN);
         let important = victims.iter().filter(|pod| pod.priority == highest_priority);
         Self {
+            broken_budgets: by_budget(view, victims.to_vec()).0.len(),
             highest_priority,
             // Moved so that more victims of a negative priority do not look like fewer.
             sum_of_priorities: victims.iter().map(|pod| pod.priority - i64::from(i32::MIN)).sum(),
@@ -91,7 +103,12 @@ impl Cost {
 
 /// The pods that must leave a node so that it takes the pod; `None` when that does not help, or none may be asked to.
 /// The cluster is as before when it returns.
-fn victims_on(cluster: &mut ClusterView, pod: &Arc<PodInfo>, node: &Arc<str>) -> Option<Vec<Arc<PodInfo>>> {
+fn victims_on(
+    view: &View,
+    cluster: &mut ClusterView,
+    pod: &Arc<PodInfo>,
+    node: &Arc<str>,
+) -> Option<Vec<Arc<PodInfo>>> {
     let lower = |other: &&Arc<PodInfo>| other.priority < pod.priority;
     let mut candidates: Vec<Arc<PodInfo>> = cluster.node(node)?.pods.values().filter(lower).cloned().collect();
     if candidates.is_empty() {
@@ -108,7 +125,8 @@ fn victims_on(cluster: &mut ClusterView, pod: &Arc<PodInfo>, node: &Arc<str>) ->
     // The most important, and of equal ones the oldest, are spared first.
     candidates.sort_by_key(|other| (Reverse(other.priority), other.started, other.key.clone()));
     let mut victims = Vec::new();
-    for other in candidates {
+    let (protected, others) = by_budget(view, candidates);
+    for other in protected.into_iter().chain(others) {
         cluster.place(&other, node);
         if possible && !fits(cluster) {
             cluster.remove(&other.key);
@@ -119,4 +137,24 @@ fn victims_on(cluster: &mut ClusterView, pod: &Arc<PodInfo>, node: &Arc<str>) ->
         cluster.place(victim, node);
     }
     possible.then_some(victims)
+}
+
+/// Splits pods into those whose loss would exceed a disruption budget, and the others. Preemption spares the former if it can.
+fn by_budget(view: &View, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
+    let mut left = BTreeMap::new();
+    pods.into_iter().partition(|pod| {
+        let mut exceeds = false;
+        for object in view.list(&POD_DISRUPTION_BUDGETS, Some(&pod.key.namespace)) {
+            let Some(budget) = view.decode::<Value>(object) else { continue };
+            if LabelSelector::from_value(&budget["spec"]["selector"])
+                .is_ok_and(|selector| selector.matches(&pod.labels))
+            {
+                let allowed =
+                    left.entry(object.key()).or_insert(budget["status"]["disruptionsAllowed"].as_i64().unwrap_or(0));
+                *allowed -= 1;
+                exceeds |= *allowed < 0;
+            }
+        }
+        exceeds
+    })
 }

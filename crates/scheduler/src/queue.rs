@@ -109,6 +109,14 @@ impl Queue {
         self.wake(key, now);
     }
 
+    /// A pod that was taken waits for its claims, at most until a time. That is no failure, so it has no back-off.
+    pub(crate) fn hold(&mut self, key: &ObjectKey, until: Instant, now: Instant) {
+        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Place::Deciding { changed } = entry.place else { return };
+        entry.place = Place::Aside;
+        self.timers.set(key.clone(), if changed { now } else { until });
+    }
+
     /// Something changed that may help any pod.
     pub(crate) fn wake_all(&mut self, now: Instant) {
         let waits = |entry: &Entry| matches!(entry.place, Place::Aside | Place::Deciding { .. });
@@ -123,7 +131,7 @@ impl Queue {
         if self.ready.is_empty() { self.timers.next() } else { Some(Instant::ZERO) }
     }
 
-    fn wake(&mut self, key: &ObjectKey, now: Instant) {
+    pub(crate) fn wake(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.entries.get_mut(key) else { return };
         match entry.place {
             Place::Ready | Place::Resting => {}

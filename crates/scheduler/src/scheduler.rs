@@ -3,6 +3,8 @@
 //! A pod that makes a part of the scheduler panic waits like one that fits nowhere, and the others are placed. State stays sound: all that
 //! the scheduler knows of the cluster is derived from the view, and is made anew after a panic.
 
+mod reservation;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,6 +14,7 @@ use coracle_base::{Instant, Now, Rng, caught};
 use coracle_store::{Change, Sweep, View};
 use serde_json::Value;
 
+use self::reservation::Reservation;
 use crate::affinity::Surroundings;
 use crate::cluster_view::{ClusterView, Node, NodeSpec};
 use crate::decision::Decision;
@@ -21,6 +24,7 @@ use crate::preempt::{Preemption, preempt};
 use crate::queue::Queue;
 use crate::reasons::{self, Refusal, summary};
 use crate::score::scores;
+use crate::volumes::Volumes;
 
 /// The pods with this `schedulerName` are ours.
 const NAME: &str = "default-scheduler";
@@ -41,6 +45,8 @@ pub struct Scheduler {
     pods: BTreeMap<ObjectKey, Arc<PodInfo>>,
     /// Bindings that are being carried out, with their nodes.
     assumed: BTreeMap<ObjectKey, (Arc<PodInfo>, Arc<str>)>,
+    /// Pods that hold a place in `cluster` until their claims are bound.
+    reserved: BTreeMap<ObjectKey, Reservation>,
     /// What of a resync is still to be looked at: before its end nothing is placed, because what is placed already is not known.
     sweep: Sweep,
     /// Where the next pod begins to look, so that a sample is not always of the same nodes.
@@ -99,7 +105,7 @@ impl Scheduler {
                 self.queue.remove(&key);
                 continue;
             };
-            decisions.push(self.attempt(&pod, |scheduler| scheduler.decide(&pod, rng)));
+            decisions.push(self.attempt(&pod, |scheduler| scheduler.decide(view, &pod, rng)));
         }
         decisions
     }
@@ -114,15 +120,14 @@ impl Scheduler {
                 self.cluster.place(pod, node);
             }
             self.sweep = Sweep::of(WATCHED);
-            self.queue.put_aside(&pod.key, self.now);
-            let (key, uid, message) = (pod.key.clone(), pod.uid.clone(), reasons::PANICKED.to_owned());
-            Decision::Unschedulable { pod: key, uid, message, nominated: None, victims: Vec::new() }
+            self.refuse(pod, reasons::PANICKED.to_owned())
         })
     }
 
     /// A decision on a pod was carried out, or refused.
     pub fn settled(&mut self, now: Now, pod: &ObjectKey, ok: bool) {
         self.now = now.mono;
+        self.reservation_settled(pod, ok);
         if ok {
             // It stays assumed until the bound pod is observed: changes from before its binding may still come.
             if self.assumed.contains_key(pod) {
@@ -156,6 +161,8 @@ impl Scheduler {
             }
         } else if *resource == NAMESPACES {
             self.cluster.set_namespace(&object.key().name, Some(object.metadata().labels.clone()));
+        } else {
+            self.storage_changed(object);
         }
     }
 
@@ -168,6 +175,7 @@ impl Scheduler {
         let pod = read(object, || PodInfo::of(object, &object.fields(pod_info::FIELDS)));
         let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else { return self.lose(key) };
         if !pod.node_name.is_empty() {
+            self.release(key);
             self.queue.remove(key);
             self.pods.remove(key);
             self.assumed.remove(key);
@@ -186,6 +194,7 @@ impl Scheduler {
             return;
         }
         if pod.is_going || pod.is_gated || pod.scheduler_name != NAME {
+            self.release(key);
             self.queue.remove(key);
             self.cluster.forget_nomination(key);
             self.pods.remove(key);
@@ -208,6 +217,7 @@ impl Scheduler {
         } else if key.resource == NAMESPACES {
             self.cluster.set_namespace(&key.name, None);
         } else if key.resource == PODS {
+            self.reserved.remove(key);
             self.pods.remove(key);
             self.assumed.remove(key);
             self.queue.remove(key);
@@ -218,24 +228,46 @@ impl Scheduler {
         }
     }
 
-    fn decide(&mut self, pod: &Arc<PodInfo>, rng: &mut Rng) -> Decision {
-        let (key, uid) = (pod.key.clone(), pod.uid.clone());
-        if self.cluster.nodes().len() == 0 {
-            self.queue.put_aside(&key, self.now);
-            let message = reasons::NO_NODES.to_owned();
-            return Decision::Unschedulable { pod: key, uid, message, nominated: None, victims: Vec::new() };
+    fn refuse(&mut self, pod: &PodInfo, message: String) -> Decision {
+        self.queue.put_aside(&pod.key, self.now);
+        Decision::Unschedulable {
+            pod: pod.key.clone(),
+            uid: pod.uid.clone(),
+            message,
+            nominated: None,
+            victims: Vec::new(),
         }
-        let refusals = match self.find(pod, rng) {
+    }
+
+    fn decide(&mut self, view: &View, pod: &Arc<PodInfo>, rng: &mut Rng) -> Decision {
+        let (key, uid) = (pod.key.clone(), pod.uid.clone());
+        let (reservation, nodes) = (self.release(&key), self.cluster.nodes().len());
+        if nodes == 0 {
+            return self.refuse(pod, reasons::NO_NODES.to_owned());
+        }
+        let taken = |volume: &ObjectKey| self.reserved.values().any(|other| other.writing.contains(volume));
+        let volumes = match Volumes::of(view, &self.cluster, pod, &taken) {
+            Ok(volumes) => volumes,
+            Err(why) => return self.refuse(pod, format!("0/{nodes} nodes are available: {why}.")),
+        };
+        let refusals = match self.find(pod, &volumes, rng) {
             Ok(node) => {
                 self.cluster.place(pod, &node);
+                if let Some(claim) = &volumes.pending {
+                    let patches = self.cluster.node(&node).and_then(|node| volumes.patches(node));
+                    return self.reserve(pod, claim, patches.unwrap_or_default(), reservation);
+                }
                 self.assumed.insert(key.clone(), (Arc::clone(pod), Arc::clone(&node)));
                 return Decision::Bind { pod: key, uid, node: node.to_string() };
             }
             Err(refusals) => refusals,
         };
+        if let Some(sentence) = volumes.absence(&self.cluster) {
+            return self.refuse(pod, sentence);
+        }
         let reasons = refusals.iter().flat_map(|(_, refusal)| &refusal.reasons).map(String::as_str);
         let mut message = summary(refusals.len(), reasons);
-        let (nominated, victims) = match preempt(&mut self.cluster, pod, &refusals) {
+        let (nominated, victims) = match preempt(view, &mut self.cluster, pod, &refusals) {
             Preemption::Room { node, victims } => {
                 self.cluster.nominate(pod, Some(&node));
                 (Some(node.to_string()), victims)
@@ -251,7 +283,7 @@ impl Scheduler {
     }
 
     /// The best node, or why each of them does not do.
-    fn find(&mut self, pod: &PodInfo, rng: &mut Rng) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
+    fn find(&mut self, pod: &PodInfo, volumes: &Volumes, rng: &mut Rng) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
         let around = Surroundings::of(&self.cluster, pod);
         let cluster = &self.cluster;
         let total = cluster.nodes().len();
@@ -261,7 +293,7 @@ impl Scheduler {
         let mut looked_at = 0;
         for node in cluster.nodes().skip(start).chain(cluster.nodes().take(start)) {
             looked_at += 1;
-            match refusal(cluster, pod, &around, node) {
+            match volumes.refusal(node).or_else(|| refusal(cluster, pod, &around, node)) {
                 None => fit.push(node),
                 Some(refusal) => refusals.push((Arc::clone(&node.name), refusal)),
             }

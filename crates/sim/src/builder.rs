@@ -150,9 +150,14 @@ impl Builder {
                 |resource, namespace, name| cluster.view().object(&ObjectKey::new(resource, namespace, name)).is_some();
             has(NAMESPACES, "", "default") && has(SERVICES, "default", "kubernetes")
         });
+        #[cfg(feature = "wasm")]
+        let is_scripted = cluster.world.images.is_none();
+        #[cfg(not(feature = "wasm"))]
+        let is_scripted = true;
         for index in 1..=self.nodes {
             let mut config = NodeConfig::new(format!("node-{index}"));
             config.capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
+            config.pretends_volumes = is_scripted;
             // Nobody can attach to what is simulated.
             config.runtimes.values_mut().for_each(|runtime| {
                 runtime.features.retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));

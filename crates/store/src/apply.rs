@@ -8,7 +8,7 @@ use coracle_api::{Attributes, Object, ObjectKey, Revision, canonical_json};
 use serde_json::Value;
 
 use crate::root::Root;
-use crate::settlement::write_at;
+use crate::settlement::{charged, write_at};
 use crate::{Applied, Change, Precondition, Refused, Settlement, Transaction, Write};
 
 /// What a transaction came to.
@@ -107,6 +107,14 @@ impl Draft {
                 let settled = Settled { pointers: pointers.clone(), attribute: attribute.clone(), value };
                 self.settled.entry(*write).or_default().push(settled);
                 Ok(())
+            }
+            Settlement::Charge { key, amounts } => {
+                let object = self.root.object(key).cloned().ok_or_else(|| Refused::Gone(key.clone()))?;
+                if object.revision() == self.revision || writes.iter().any(|write| write.key() == key) {
+                    return Err(Refused::Malformed(key.clone()));
+                }
+                let value = charged(object.body(), amounts).ok_or_else(|| Refused::Modified(key.clone()))?;
+                self.put(key, canonical_json(&value).into(), object.attributes().clone()).map(drop)
             }
             Settlement::Release { pool, owner, value } => {
                 self.pools_changed |= self.root.pools.release(pool, owner, *value);

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_api::ObjectKey;
+use coracle_api::{ObjectKey, Quantity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -63,6 +63,14 @@ pub enum Settlement {
         /// Also recorded as this attribute of the object (its rendered text).
         attribute: Option<String>,
     },
+    /// Adds amounts to `status.used` of an object that the transaction does not write. Where a sum would pass `status.hard`, or
+    /// either figure is missing, the transaction is refused as [`crate::Refused::Modified`].
+    Charge {
+        /// The object: a ResourceQuota.
+        key: ObjectKey,
+        /// Names in those two maps, each with the text of a quantity.
+        amounts: Vec<(String, String)>,
+    },
     /// Gives back one value that an owner holds, if it holds it.
     Release {
         /// The pool's name.
@@ -92,6 +100,20 @@ impl Render {
             Self::Ipv4Range(prefix) => Some(format!("{}/{prefix}", address()?).into()),
         }
     }
+}
+
+/// A body after a [`Settlement::Charge`]; `None` where it has no room for the amounts.
+pub(crate) fn charged(body: &[u8], amounts: &[(String, String)]) -> Option<Value> {
+    let mut object: Value = serde_json::from_slice(body).ok()?;
+    let status = object.get_mut("status")?;
+    for (name, amount) in amounts {
+        let sum = Quantity::of(&status["used"][name])?.plus(amount.parse().ok()?);
+        if sum > Quantity::of(&status["hard"][name])? {
+            return None;
+        }
+        status["used"][name] = sum.written_like(&status["hard"][name]).into();
+    }
+    Some(object)
 }
 
 /// Writes a value at a JSON pointer, making missing parents; `None` when the pointer leads through something else.

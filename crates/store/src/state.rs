@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Revision;
+use coracle_api::storage::attribute;
 use coracle_base::Timestamp;
 
 use crate::apply::attempt;
@@ -38,6 +39,9 @@ impl Default for StoreOptions {
                 ("services".into(), "spec.clusterIP".into()),
                 ("endpointslices.discovery.k8s.io".into(), "metadata.labels.kubernetes.io/service-name".into()),
                 ("pods".into(), "status.podIP".into()),
+                ("persistentvolumes".into(), attribute::CLAIM.into()),
+                ("persistentvolumes".into(), attribute::NODE.into()),
+                ("persistentvolumeclaims".into(), attribute::VOLUME.into()),
             ],
         }
     }

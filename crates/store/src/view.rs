@@ -158,6 +158,16 @@ impl View {
         }
     }
 
+    /// [`Self::by_attribute`] for an attribute that every store indexes.
+    pub fn indexed<'a>(
+        &'a self,
+        resource: &GroupResource,
+        attribute: &str,
+        value: &str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        self.by_attribute(resource, attribute, value).into_iter().flatten()
+    }
+
     /// The state at an earlier revision, as long as the window keeps it (its own window is empty).
     /// A revision that is still to come is `Expired` too: wait for it first.
     pub fn at(&self, revision: Revision) -> Result<Self, Expired> {

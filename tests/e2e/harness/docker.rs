@@ -93,6 +93,28 @@ impl Docker {
         }
     }
 
+    /// Makes an image of the machine's PostgreSQL, as Debian lays it out, unless there is one of this name. Its data is in `/data`.
+    #[track_caller]
+    pub(crate) fn postgresql(&self, name: &str) {
+        if self.run(&["image", "inspect", name]).code == Some(0) {
+            return;
+        }
+        let folder = tempfile::tempdir().expect("there is room for a temporary directory");
+        let script = r#"
+            version=$(ls /usr/lib/postgresql | tail -1) && cd "/usr/lib/postgresql/$version"
+            programs=$(realpath bin/initdb bin/postgres bin/psql lib/plpgsql.so lib/dict_snowball.so)
+            cp -rL --parents $programs $(ldd $programs | grep -o '/[^ ]* ' | sort -u) "/usr/share/postgresql/$version" /usr/share/zoneinfo/UTC "$1"
+            cd "$1" && chmod 755 . && mkdir -p bin etc && cp "$2" bin/sh
+            ln -s "/usr/lib/postgresql/$version/bin" postgresql
+            echo 'postgres:x:999:999::/:/bin/sh' > etc/passwd
+        "#;
+        let mut command = Command::new("sh");
+        command.args(["-ec", script, "sh"]).arg(folder.path()).args(busybox());
+        finish(command).ok();
+        let start = r#"CMD ["/bin/sh", "-c", "[ -d $PGDATA ] || initdb --no-sync; exec postgres -k ''"]"#;
+        pack(&self.host, folder.path(), name, &[start, "USER 999", "ENV PATH=/postgresql PGDATA=/data/db"]);
+    }
+
     /// Runs the Docker client.
     pub(crate) fn run(&self, arguments: &[&str]) -> Ran {
         let mut command = Command::new("docker");

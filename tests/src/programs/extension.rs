@@ -1,4 +1,4 @@
-//! A server that extends the API over TLS: a validating webhook at `/admit`, and an aggregated API of fish.
+//! A server that extends the API over TLS: a validating webhook at `/admit`, an aggregated API of fish, and an external metric.
 //!
 //! The variables `CERTIFICATE`, `KEY` and `FRONT_PROXY_CA` hold PEM. The one fish has the name of the user that asks.
 
@@ -61,6 +61,10 @@ async fn answer(request: Request<Incoming>, is_front_proxy: bool) -> hyper::Resu
         ("/apis/sea.example.com/v1", _) => {
             let fish = json!({"name": "fish", "namespaced": true, "kind": "Fish", "verbs": ["create", "list"]});
             (200, json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": VERSION, "resources": [fish]}))
+        }
+        ("/apis/external.metrics.k8s.io/v1beta1", _) => (200, json!({"kind": "APIResourceList", "resources": []})),
+        (path, _) if path.ends_with("/default/catch") && head.uri.query() == Some("labelSelector=sea%3Dnorth") => {
+            (200, json!({"items": [{"value": "30"}]}))
         }
         _ if head.method == "POST" => (201, sent),
         _ => (200, json!({"kind": "FishList", "apiVersion": VERSION, "items": [{"metadata": {"name": user}}]})),

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::Resource;
+use super::{Resource, autoscaler_view};
 use crate::resources::EVENTS;
 
 /// The names of a field in core/v1, which is what is stored, and in events.k8s.io/v1.
@@ -19,11 +19,17 @@ const NAMES: [(&str, &str); 7] = [
 impl Resource {
     /// Turns an object of this resource into what is stored; only a view (see [`Self::is_view`]) changes it.
     pub fn to_stored(&self, object: &mut Value) {
+        if self.is_autoscaler_v1() {
+            return autoscaler_view::to_v2(object);
+        }
         self.rename(object, |(stored, shown)| (shown, stored));
     }
 
     /// Turns what is stored into an object of this resource; only a view changes it.
     pub fn from_stored(&self, object: &mut Value) {
+        if self.is_autoscaler_v1() {
+            return autoscaler_view::to_v1(object);
+        }
         self.rename(object, |(stored, shown)| (stored, shown));
     }
 

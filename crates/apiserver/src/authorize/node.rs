@@ -4,8 +4,8 @@
 
 use std::sync::LazyLock;
 
-use coracle_api::resources::PODS;
-use coracle_api::{Fields, Object, ObjectKey, Status, UserInfo};
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS};
+use coracle_api::{Fields, Object, ObjectKey, Status, UserInfo, storage};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -48,6 +48,7 @@ fn rules() -> Vec<PolicyRule> {
         rule("patch update", "", "pods/status"),
         rule("create", "", "pods/eviction"),
         rule("get list watch", "", "configmaps secrets"),
+        rule("get", "", "persistentvolumeclaims persistentvolumes"),
         rule("get", "", "endpoints"),
         rule("create delete get patch update", "coordination.k8s.io", "leases"),
         rule("create", "", "serviceaccounts/token"),
@@ -60,6 +61,7 @@ pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Re
     let Attributes::Resource(asked) = attributes else { return Err(String::new()) };
     match (asked.group, asked.resource) {
         ("", "configmaps" | "secrets") => referenced(view, node, asked),
+        ("", "persistentvolumeclaims" | "persistentvolumes") => mounted(view, node, asked),
         ("", "serviceaccounts") if asked.subresource == "token" => token(view, node, asked),
         ("", "nodes") => own_node(node, asked),
         ("", "pods") => pods(view, node, asked),
@@ -160,6 +162,20 @@ fn referenced(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result
     let mut pods = view.by_attribute(&PODS, "spec.nodeName", node).into_iter().flatten();
     let refers = |pod: &Object| &*pod.key().namespace == asked.namespace && refers_to(pod, asked.resource, asked.name);
     if pods.any(|pod| refers(pod)) { Ok(()) } else { Err(unrelated(node)) }
+}
+
+/// Whether a pod of the node uses the claim, or the claim of the volume.
+fn mounted(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
+    if asked.verb != "get" || !asked.subresource.is_empty() {
+        return Err("can only get individual resources of this type".into());
+    }
+    let claim = if asked.resource == "persistentvolumes" {
+        view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", asked.name)).and_then(|volume| storage::claim_of(volume))
+    } else {
+        Some(ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, asked.namespace, asked.name))
+    };
+    let mut used = view.indexed(&PODS, "spec.nodeName", node).flat_map(|pod| storage::claims_of(pod));
+    if used.any(|key| Some(key) == claim) { Ok(()) } else { Err(unrelated(node)) }
 }
 
 /// Whether a pod of the node runs as the ServiceAccount that a token is asked for.

@@ -163,7 +163,7 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &mut Causes) {
+pub(super) fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &mut Causes) {
     match value {
         Value::String(text) if percent(value).is_none() => {
             let why = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
@@ -174,7 +174,7 @@ fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &mut Causes) 
     }
 }
 
-fn percent(value: &Value) -> Option<u64> {
+pub(super) fn percent(value: &Value) -> Option<u64> {
     let digits = value.as_str()?.strip_suffix('%')?;
     if digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
 }

@@ -8,7 +8,7 @@ mod table;
 mod update;
 pub(crate) mod warnings;
 
-use coracle_api::{Attributes, Cause, Status};
+use coracle_api::{Attributes, Cause, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
@@ -149,11 +149,17 @@ impl Strategy for PodStrategy {
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
-        Attributes::from([
+        let mut attributes = Attributes::from([
             ("spec.hostNetwork".into(), (object["spec"]["hostNetwork"] == true).to_string()),
             ("status.podIP".into(), pod_ip(object).into()),
             ("status.podIPs".into(), pod_ip(object).into()),
-        ])
+        ]);
+        let (name, volumes) = (text(&object["metadata"], "name"), items(&object["spec"], "volumes"));
+        let claims: Vec<String> = volumes.iter().filter_map(|volume| storage::claim_name(name, volume)).collect();
+        if !claims.is_empty() {
+            attributes.insert(storage::attribute::CLAIMS.into(), claims.join(","));
+        }
+        attributes
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {

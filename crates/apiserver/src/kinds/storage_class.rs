@@ -46,8 +46,7 @@ pub(super) fn rules() -> Rules {
 }
 
 fn name_cell(class: &Value, _now: Now) -> Value {
-    let marks = ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    let is_default = marks.iter().any(|mark| class["metadata"]["annotations"][*mark] == "true");
+    let is_default = coracle_api::storage::is_default(class);
     format!("{}{}", text(&class["metadata"], "name"), if is_default { " (default)" } else { "" }).into()
 }
 
@@ -110,12 +109,16 @@ struct Protected;
 
 impl Strategy for Protected {
     fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        let (mut finalizers, own) =
-            (items(&object["metadata"], "finalizers").to_vec(), json!("kubernetes.io/vac-protection"));
-        if !finalizers.contains(&own) {
-            finalizers.push(own);
-        }
-        set(&mut object["metadata"], "finalizers", finalizers);
+        protect(object, "kubernetes.io/vac-protection");
         Ok(())
     }
+}
+
+/// Adds the finalizer that keeps a new object while it is in use.
+pub(super) fn protect(object: &mut Value, finalizer: &str) {
+    let (mut finalizers, own) = (items(&object["metadata"], "finalizers").to_vec(), json!(finalizer));
+    if !finalizers.contains(&own) {
+        finalizers.push(own);
+    }
+    set(&mut object["metadata"], "finalizers", finalizers);
 }

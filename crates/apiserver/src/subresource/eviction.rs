@@ -1,4 +1,6 @@
-//! `pods/eviction`: a deletion that a disruption budget may refuse. There are no budgets yet, so none does.
+//! `pods/eviction`: a deletion that a disruption budget may refuse.
+
+pub(crate) mod budget;
 
 use coracle_api::Status;
 use coracle_base::Now;
@@ -28,9 +30,12 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     options.dry_run |= write.dry_run;
     admission::validate(context, &eviction, None)?;
     let pod = existing(context)?;
+    let spent = budget::spend(context.view, pod)?;
     Ok(match delete::plan(context, pod, &options)? {
         Plan::Answer(_) => Step::Respond(success()),
         Plan::Write(mut proposal) => {
+            proposal.transaction.preconditions.extend(spent.preconditions);
+            proposal.transaction.writes.extend(spent.writes);
             proposal.finish = Finish::Answer(success());
             Step::Propose(proposal)
         }

@@ -39,15 +39,7 @@ pub(crate) fn check(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         causes.required(&at, "at least 1 access mode is required");
     }
     check_selector(&spec["selector"], &path.child("selector"), causes);
-    for mode in modes.iter().filter(|mode| !ACCESS_MODES.iter().any(|known| mode == known)) {
-        causes.not_supported(&at, mode.clone(), &ACCESS_MODES);
-    }
-    let is_single = |mode: &&Value| **mode == "ReadWriteOncePod";
-    if modes.iter().any(|mode| is_single(&mode))
-        && modes.iter().any(|mode| !is_single(&mode) && ACCESS_MODES.iter().any(|known| mode == known))
-    {
-        causes.forbidden(&at, "may not use ReadWriteOncePod with other access modes");
-    }
+    check_access_modes(&spec["accessModes"], &at, causes);
     check_storage(&spec["resources"]["requests"]["storage"], &path.child("resources").key("storage"), causes);
     for field in ["storageClassName", "volumeAttributesClassName"] {
         let name = text(spec, field);
@@ -59,6 +51,20 @@ pub(crate) fn check(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         causes.not_supported(&path.child("volumeMode"), mode, &["Block", "Filesystem"]);
     }
     check_sources(spec, path, causes);
+}
+
+/// Checks the access modes of a claim or a volume.
+pub(crate) fn check_access_modes(modes: &Value, path: &FieldPath, causes: &mut Causes) {
+    let Some(modes) = modes.as_array() else { return };
+    for mode in modes.iter().filter(|mode| !ACCESS_MODES.iter().any(|known| mode == known)) {
+        causes.not_supported(path, mode.clone(), &ACCESS_MODES);
+    }
+    let is_single = |mode: &&Value| **mode == "ReadWriteOncePod";
+    if modes.iter().any(|mode| is_single(&mode))
+        && modes.iter().any(|mode| !is_single(&mode) && ACCESS_MODES.iter().any(|known| mode == known))
+    {
+        causes.forbidden(path, "may not use ReadWriteOncePod with other access modes");
+    }
 }
 
 fn check_storage(storage: &Value, path: &FieldPath, causes: &mut Causes) {

@@ -48,18 +48,31 @@ fn check_entry(name: &str, amount: &Value, path: &FieldPath, causes: &mut Causes
     check_amount(name, amount, path, causes);
 }
 
-fn check_name(name: &str, path: &FieldPath, causes: &mut Causes) {
-    let wrong = qualified_name(name);
-    let malformed = !wrong.is_empty();
+/// Checks each amount of a list.
+pub(crate) fn check_amounts(list: &Value, path: &FieldPath, causes: &mut Causes) {
+    for (name, amount) in list.as_object().into_iter().flatten() {
+        check_amount(name, amount, &path.key(name), causes);
+    }
+}
+
+/// Checks that a name is one of Kubernetes' resources, or has a domain.
+pub(crate) fn check_resource_name(name: &str, path: &FieldPath, causes: &mut Causes) {
+    let mut wrong = qualified_name(name);
+    let is_known = name == "storage" || coracle_api::quota::resource_of(name).is_some();
+    if wrong.is_empty() && !name.contains('/') && !is_known {
+        wrong.push("must be a standard resource type or fully qualified".into());
+    }
     causes.invalid_each(path, name, wrong);
+}
+
+/// Checks the name of a resource that a container may ask for.
+pub(crate) fn check_name(name: &str, path: &FieldPath, causes: &mut Causes) {
+    check_resource_name(name, path, causes);
     if name.contains('/') {
         if !is_native(name) && !is_extended(name) {
             causes.invalid(path, name, "doesn't follow extended resource name standard");
         }
     } else if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !is_huge_page(name) {
-        if !malformed && !matches!(name, "storage" | "pods" | "services" | "secrets" | "configmaps") {
-            causes.invalid(path, name, "must be a standard resource type or fully qualified");
-        }
         causes.invalid(path, name, "must be a standard resource for containers");
     }
 }
@@ -86,11 +99,7 @@ fn check_against_limit(name: &str, amount: &Value, resources: &Value, path: &Fie
 
 /// The amount that a text or a number stands for.
 pub(crate) fn quantity(value: &Value) -> Option<Quantity> {
-    match value {
-        Value::String(text) => text.parse().ok(),
-        Value::Number(number) => number.to_string().parse().ok(),
-        _ => None,
-    }
+    Quantity::of(value)
 }
 
 /// An amount as Kubernetes writes it.

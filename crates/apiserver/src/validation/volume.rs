@@ -58,7 +58,7 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
         let path = path.index(index);
         let (name, at) = (text(volume, "name"), path.child("name"));
         let mut wrong = Causes::new();
-        check_source(volume, &path, &mut wrong);
+        check_source(volume, &SOURCES, &path, &mut wrong);
         if !pod.is_empty() && !name.is_empty() && made(&volume) {
             let claim = format!("{pod}-{name}");
             for why in dns_subdomain(&claim) {
@@ -87,9 +87,10 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
     names
 }
 
-fn check_source(volume: &Value, path: &FieldPath, causes: &mut Causes) {
+/// Checks that a volume has exactly one of these sources, and checks that source.
+pub(crate) fn check_source(volume: &Value, sources: &[&str], path: &FieldPath, causes: &mut Causes) {
     let mut first = true;
-    for kind in SOURCES {
+    for kind in sources {
         let (source, path) = (&volume[kind], path.child(kind));
         if source.is_null() {
             continue;
@@ -363,7 +364,7 @@ fn check_local_path(target: &str, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_no_backsteps(target: &str, path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_no_backsteps(target: &str, path: &FieldPath, causes: &mut Causes) {
     if target.split('/').any(|step| step == "..") {
         causes.invalid(path, target, "must not contain '..'");
     }

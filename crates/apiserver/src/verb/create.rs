@@ -10,7 +10,7 @@ use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
 use crate::rules::Rules;
 use crate::validation::meta;
-use crate::{admission, decode, error, external_ips, managed_fields, pod_security};
+use crate::{admission, decode, error, external_ips, limit_ranger, managed_fields, pod_security, quota};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
@@ -76,6 +76,7 @@ pub(crate) fn propose(
         return Err(error::invalid(context.resource, &name, causes));
     }
     context.warnings.extend(strategy.warnings(&value, None, ""));
+    limit_ranger::admit(context, &value, None)?;
     pod_security::admit(context, &value, None)?;
     external_ips::admit(context, &value, None)?;
     admission::validate(context, &value, None)?;
@@ -89,6 +90,7 @@ pub(crate) fn propose(
     let mut settlements: Vec<Settlement> = namespace_key.map(Settlement::NotTerminating).into_iter().collect();
     settlements.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
     settlements.extend(strategy.settlements(&mut context.for_strategy(), &value, None, 0));
+    settlements.extend(quota::charges(context, &value, None)?);
     let preconditions = vec![Precondition::Absent(key.clone())];
     let transaction = Transaction { preconditions, settlements, ..put(strategy, &key, value)? };
     if options.dry_run {

@@ -12,7 +12,7 @@ use crate::error::{self, invalid_cause};
 use crate::request::options::WriteOptions;
 use crate::validation::meta;
 use crate::verb::create::{self, check_name, check_namespace, metadata_of, put, value_of};
-use crate::{admission, decode, external_ips, managed_fields, pod_security};
+use crate::{admission, decode, external_ips, limit_ranger, managed_fields, pod_security, quota};
 
 /// What a client cannot change: it is taken over from the stored object.
 const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
@@ -98,6 +98,7 @@ pub(crate) fn propose_from(
         return Err(error::invalid(context.resource, &context.path.name, causes));
     }
     context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
+    limit_ranger::admit(context, &value, Some(&before))?;
     pod_security::admit(context, &value, Some(&before))?;
     external_ips::admit(context, &value, Some(&before))?;
     if shape == Shape::Object {
@@ -117,7 +118,8 @@ pub(crate) fn propose_from(
         let finish = Finish::Removed(Box::new(value));
         return Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })));
     }
-    let settlements = strategy.settlements(&mut context.for_strategy(), &value, Some(&before), 0);
+    let mut settlements = strategy.settlements(&mut context.for_strategy(), &value, Some(&before), 0);
+    settlements.extend(quota::charges(context, &value, Some(&before))?);
     let mut transaction = Transaction { settlements, ..put(strategy, &key, value)? };
     if options.dry_run {
         let mut value = create::tried(context, &key, &transaction)?;

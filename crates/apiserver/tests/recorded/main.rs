@@ -5,6 +5,7 @@
 mod aggregator;
 mod behaviour;
 mod bounds;
+mod budgets;
 mod custom;
 mod external_ips;
 mod harness;

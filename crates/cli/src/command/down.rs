@@ -104,7 +104,7 @@ async fn delete(directory: &Path) -> Result<()> {
         // A cluster that was killed has left what its containers wrote, each as a user of its own.
         if !asked
             && let Some(socket) = docker_socket(&Docker::Auto)
-            && directory.join("docker").exists()
+            && ["docker", "volumes"].iter().any(|folder| directory.join(folder).exists())
         {
             asked = true;
             if let Err(error) = coracle::delete_container_files(directory, &socket).await {

@@ -4,10 +4,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use coracle_apiserver::WebhookOutcome;
 use coracle_apiserver::aggregator::{Checker, Probe};
-use coracle_apiserver::{WebhookCall, WebhookOutcome};
-use coracle_network::extension::name_user;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
@@ -42,14 +40,6 @@ pub(crate) async fn check(process: Arc<Process>) {
 }
 
 async fn ask(process: &Process, probe: Probe) -> (Probe, WebhookOutcome) {
-    let asking = Box::pin(async {
-        let server = process.extensions.server(probe.backend.clone()).map_err(|status| status.message)?;
-        let request =
-            http::Request::get(&probe.path).header(http::header::ACCEPT, "application/json").body(Bytes::new());
-        let mut request = request.map_err(|error| error.to_string())?;
-        name_user(request.headers_mut(), &Probe::user()).map_err(|error| error.to_string())?;
-        process.extensions.client.fetch(&process.data_plane, &server, request, Probe::ANSWER_BYTES_MAX).await
-    });
-    let outcome = tokio::time::timeout(Probe::TIMEOUT, asking).await;
-    (probe, outcome.unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into())))
+    let outcome = process.fetch_aggregated(probe.backend.clone(), &probe.path, &Probe::user()).await;
+    (probe, outcome)
 }

@@ -22,6 +22,11 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<(), Error>
     if options.nodes.unwrap_or(usize::from(options.clock == ClusterClock::System)) > 0 {
         let joining = join(site, member, &sender).await?;
         let _ = sender.send(News::Join(Box::new(joining)));
+        #[cfg(feature = "wasm")]
+        if options.clock == ClusterClock::System {
+            let folders = crate::volumes::Folders::new(site, member);
+            member.spawn("the folders of volumes", folders.run());
+        }
     }
     Ok(())
 }

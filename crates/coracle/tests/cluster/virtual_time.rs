@@ -185,6 +185,7 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 }
 
 #[cfg(feature = "wasm")]
+mod autoscalers;
 mod network;
 mod webhooks;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{RUNTIME_CLASSES, SERVICES};
+use coracle_api::resources::{PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES};
 use coracle_api::{Fields, Object, ObjectKey, Response, Uid};
 use coracle_base::{DelayQueue, Instant, Now};
 
@@ -165,11 +165,13 @@ impl Pods {
         }
     }
 
-    /// A ConfigMap, a Secret or a Service changed.
-    pub(super) fn object_changed(&mut self, key: &ObjectKey) {
+    /// An object that pods may read changed. A pod reads a volume through its claim.
+    pub(super) fn object_changed(&mut self, object: &Object) {
         if self.listing {
-            self.seen_objects.insert(key.clone());
+            self.seen_objects.insert(object.key().clone());
         }
+        let claim = coracle_api::storage::claim_of(object);
+        let key = claim.as_ref().unwrap_or(object.key());
         for (uid, worker) in self.workers.iter_mut().filter(|(_, worker)| worker.reads(key)) {
             worker.object_changed();
             self.touched.insert(uid.clone());
@@ -368,7 +370,8 @@ impl Pods {
     /// What to keep.
     pub(super) fn checkpoint(&self, now: Now, objects: &Objects) -> Checkpoint {
         let wanted = |key: &ObjectKey| {
-            [RUNTIME_CLASSES, SERVICES].contains(&key.resource) || self.workers.values().any(|worker| worker.reads(key))
+            [PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES].contains(&key.resource)
+                || self.workers.values().any(|worker| worker.reads(key))
         };
         Checkpoint {
             pods: self.workers.values().filter_map(|worker| worker.checkpoint(now)).collect(),

@@ -247,6 +247,7 @@ impl PodWorker {
                     volume: volume.name.clone(),
                     source: source.clone(),
                 }),
+                Err(why) if why == crate::volume::claim::FOLDER_PENDING => {}
                 Err(why) => self.mount_failed(&volume.name, why, context),
             }
             self.volumes.insert(volume.name.clone(), VolumeState { wanted, written, retry: None });

@@ -109,6 +109,7 @@ impl Cluster {
                 self.scheduler.settled(self.now, pod, true);
                 format!("{} -> {node}", pod.name)
             }
+            Decision::Reserve { .. } => panic!("no pod here has a claim"),
             Decision::Unschedulable { pod, message, nominated, victims, .. } => {
                 if let Some(patch) = decision.status_patch(&view, self.now) {
                     value["status"] = coracle_api::patch::merge_patch(&value["status"], &patch["status"]).unwrap();

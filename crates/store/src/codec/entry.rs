@@ -107,6 +107,14 @@ fn write_settlement(w: &mut Writer, settlement: &Settlement) {
             }
             w.option(attribute.as_deref(), Writer::text);
         }
+        Settlement::Charge { key, amounts } => {
+            w.byte(3);
+            w.key(key);
+            w.list(amounts, |w, (name, amount)| {
+                w.text(name);
+                w.text(amount);
+            });
+        }
         Settlement::Release { pool, owner, value } => {
             w.byte(2);
             w.text(pool);
@@ -134,6 +142,10 @@ fn read_settlement(r: &mut Reader<'_>) -> Result<Settlement, Damage> {
             attribute: r.option(|r| r.text().map(str::to_owned))?,
         }),
         2 => Ok(Settlement::Release { pool: r.text()?.to_owned(), owner: r.key()?, value: r.number()? }),
+        3 => Ok(Settlement::Charge {
+            key: r.key()?,
+            amounts: r.list(|r| Ok((r.text()?.to_owned(), r.text()?.to_owned())))?,
+        }),
         other => Err(format!("{other} is no settlement").into()),
     }
 }

@@ -30,6 +30,7 @@ const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernet
 /// Admits a new pod, or says why not.
 pub(crate) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
+    crate::limit_ranger::default_pod(context.view, pod).map_err(|why| forbidden(pod, why))?;
     admit_service_account(context, pod)?;
     admit_priority(context, pod)?;
     add_default_tolerations(context, pod);

@@ -1,0 +1,192 @@
+//! Claims, volumes and storage classes, as the API server, the binder, the scheduler and the nodes all read them.
+//!
+//! Source of the rules: <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
+use crate::{Fields, LabelSelector, Object, ObjectKey, Quantity};
+
+/// The provisioner and CSI driver name of volumes that are folders of a node.
+pub const LOCAL_DRIVER: &str = "local.coracle.dev";
+/// On a local volume: the annotation with the folder's absolute path, and the finalizer that holds the volume until the folder is gone.
+pub const FOLDER: &str = "coracle.dev/folder";
+/// `status.reason` of a local volume whose folder its node cannot make, find or remove. `status.message` says more.
+pub const FOLDER_FAILED: &str = "FolderFailed";
+/// The annotation of a claim with the node that the scheduler chose for its first pod.
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// The annotation that tells a binding of the control plane from a user's own.
+pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+/// The finalizer that holds a claim while a pod uses it.
+pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+/// The finalizer that holds a volume while it is bound.
+pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
+/// The provisioner of a class that only groups existing volumes.
+pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+
+/// Attributes that the API server stores beside objects, so that readers need not decode them.
+pub mod attribute {
+    /// Of a pod: the names of its claims, parted by commas.
+    pub const CLAIMS: &str = "claims";
+    /// Of a volume, indexed: `namespace/name` of its claim. It is empty for a free volume.
+    pub const CLAIM: &str = "claim";
+    /// Of a local volume, indexed: its node.
+    pub const NODE: &str = "node";
+    /// Of a claim, indexed: its volume. It is empty for an unbound claim.
+    pub const VOLUME: &str = "volume";
+}
+
+/// The name of the claim behind an item of a pod's `spec.volumes`, generic ephemeral volumes included.
+pub fn claim_name(pod: &str, volume: &Value) -> Option<String> {
+    if volume["ephemeral"].is_object() {
+        return Some(format!("{pod}-{}", volume["name"].as_str()?));
+    }
+    volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
+}
+
+/// The claims of a stored pod.
+pub fn claims_of(pod: &Object) -> impl Iterator<Item = ObjectKey> {
+    let names = pod.attribute(attribute::CLAIMS).split_terminator(',');
+    names.map(|name| ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &pod.key().namespace, name))
+}
+
+/// The claim that a stored volume is bound to or reserved for.
+pub fn claim_of(volume: &Object) -> Option<ObjectKey> {
+    let (namespace, name) = volume.attribute(attribute::CLAIM).split_once('/')?;
+    Some(ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, namespace, name))
+}
+
+/// The value of [`attribute::CLAIM`] for this claim.
+pub fn claim_attribute(claim: &ObjectKey) -> String {
+    format!("{}/{}", claim.namespace, claim.name)
+}
+
+/// The volume that a claim names.
+pub fn volume_of(claim: &Value) -> Option<ObjectKey> {
+    let name = claim["spec"]["volumeName"].as_str().filter(|name| !name.is_empty())?;
+    Some(ObjectKey::new(PERSISTENT_VOLUMES, "", name))
+}
+
+/// The class that a claim or a volume names. An empty name asks for no class; `None` leaves the choice to the cluster.
+pub fn class_name(object: &Value) -> Option<&str> {
+    let annotated = object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"].as_str();
+    annotated.or_else(|| object["spec"]["storageClassName"].as_str())
+}
+
+/// The key of that class; its name is empty where there is none.
+pub fn class_of(object: &Value) -> ObjectKey {
+    ObjectKey::new(STORAGE_CLASSES, "", class_name(object).unwrap_or_default())
+}
+
+/// Whether a class is marked as a default.
+pub fn is_default(class: &Value) -> bool {
+    let marks = ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+    marks.iter().any(|mark| class["metadata"]["annotations"][*mark] == "true")
+}
+
+/// The name of the newest default class.
+pub fn default_class<'a>(classes: impl Iterator<Item = &'a Arc<Object>>) -> Option<&'a str> {
+    const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    let defaults = classes.filter(|class| is_default(&class.fields(ANNOTATIONS)));
+    let newest = defaults.min_by_key(|class| std::cmp::Reverse(class.metadata().creation_timestamp))?;
+    Some(&newest.key().name)
+}
+
+/// Whether the claims of a class stay unbound until the scheduler has chosen a node.
+pub fn waits_for_consumer(class: &Value) -> bool {
+    class["volumeBindingMode"] == "WaitForFirstConsumer"
+}
+
+/// Whether `allowedTopologies` of a class admits a node with these labels.
+pub fn allows(class: &Value, labels: &BTreeMap<String, String>) -> bool {
+    let holds = |expression: &Value| {
+        let label = expression["key"].as_str().and_then(|key| labels.get(key));
+        label.is_some_and(|label| items(&expression["values"]).iter().any(|value| value == label))
+    };
+    let terms = items(&class["allowedTopologies"]);
+    terms.is_empty() || terms.iter().any(|term| items(&term["matchLabelExpressions"]).iter().all(holds))
+}
+
+/// The bytes that a claim requests.
+pub fn requested(claim: &Value) -> Quantity {
+    Quantity::of(&claim["spec"]["resources"]["requests"]["storage"]).unwrap_or_default()
+}
+
+/// The bytes that a volume offers.
+pub fn capacity(volume: &Value) -> Quantity {
+    Quantity::of(&volume["spec"]["capacity"]["storage"]).unwrap_or_default()
+}
+
+/// Why a volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to [`offers`].
+pub fn mismatch(claim: &Value, volume: &Value) -> Option<&'static str> {
+    let (wanted, offered) = (&claim["spec"], &volume["spec"]);
+    let differs =
+        |field: &str| wanted[field].as_str().unwrap_or_default() != offered[field].as_str().unwrap_or_default();
+    let lacks_mode = items(&wanted["accessModes"]).iter().any(|mode| !items(&offered["accessModes"]).contains(mode));
+    let reasons = [
+        (volume["metadata"]["deletionTimestamp"].is_string(), "the volume is marked for deletion"),
+        (capacity(volume) < requested(claim), "requested PV is too small"),
+        (
+            class_name(claim).unwrap_or_default() != class_name(volume).unwrap_or_default(),
+            "storageClassName does not match",
+        ),
+        (differs("volumeAttributesClassName"), "volumeAttributesClassName does not match"),
+        (differs("volumeMode"), "incompatible volumeMode"),
+        (lacks_mode, "incompatible accessMode"),
+    ];
+    reasons.into_iter().find_map(|(holds, why)| holds.then_some(why))
+}
+
+/// A stored object with its decoded value.
+pub type Decoded = (Arc<Object>, Arc<Value>);
+
+/// Those of the free volumes that can serve a claim, best first: the fewest access modes, then the smallest.
+pub fn offers(claim: &Value, free: impl Iterator<Item = Decoded>) -> Vec<Decoded> {
+    let selector = match &claim["spec"]["selector"] {
+        Value::Null => LabelSelector::everything(),
+        selector => LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::nothing()),
+    };
+    let serves =
+        |(object, volume): &Decoded| selector.matches(&object.metadata().labels) && mismatch(claim, volume).is_none();
+    let mut found: Vec<Decoded> = free.filter(serves).collect();
+    found.sort_by_cached_key(|(_, volume)| (items(&volume["spec"]["accessModes"]).len(), capacity(volume)));
+    found
+}
+
+/// Whether `spec.claimRef` of a volume means this claim, and not an earlier one of the same name.
+pub fn is_reserved_for(volume: &Value, claim: &Value) -> bool {
+    let (reference, metadata) = (&volume["spec"]["claimRef"], &claim["metadata"]);
+    let agrees = |field: &str| reference[field] == metadata[field];
+    agrees("namespace") && agrees("name") && (agrees("uid") || reference["uid"].is_null())
+}
+
+/// The merge patch that reserves a volume for a claim.
+pub fn reservation(volume: &Value, claim: &Value) -> Value {
+    let metadata = &claim["metadata"];
+    let mut patch = json!({"spec": {"claimRef": {
+        "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": metadata["namespace"], "name": metadata["name"],
+        "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"],
+    }}});
+    if volume["spec"]["claimRef"].is_null() {
+        patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
+    }
+    patch
+}
+
+/// The node of a local volume; `None` for a volume of any other driver.
+pub fn local_node(volume: &Value) -> Option<&str> {
+    let source = &volume["spec"]["csi"];
+    source["volumeAttributes"]["node"].as_str().filter(|_| source["driver"] == LOCAL_DRIVER)
+}
+
+/// The sentence for a pod whose local volume is out of reach. `state` completes "which is".
+pub fn away(claim: &str, node: &str, state: &str) -> String {
+    format!("the volume of claim {claim:?} is on node {node:?}, which is {state}")
+}
+
+pub(crate) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}

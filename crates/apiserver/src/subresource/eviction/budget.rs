@@ -1,0 +1,81 @@
+//! The verdict of a PodDisruptionBudget on an eviction.
+//!
+//! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>.
+
+use std::sync::Arc;
+
+use coracle_api::resources::POD_DISRUPTION_BUDGETS;
+use coracle_api::{Cause, LabelSelector, Object, Reason, Status, StatusDetails};
+use coracle_store::{Precondition, Transaction, View};
+use serde_json::Value;
+
+use crate::kinds::rules_of;
+use crate::kinds::value::{items, text};
+use crate::verb::create::put;
+
+/// The precondition and the write that must join the pod's deletion, so that no two evictions spend the same disruption.
+///
+/// # Errors
+///
+/// 429 where the budget allows no disruption now; 500 where several budgets select the pod.
+pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
+    let is_idle = matches!(pod.attribute("status.phase"), "Pending" | "Succeeded" | "Failed");
+    let selects = |budget: &&Arc<Object>| {
+        let selector =
+            view.decode::<Value>(budget).and_then(|value| LabelSelector::from_value(&value["spec"]["selector"]).ok());
+        selector.is_some_and(|selector| selector.matches(&pod.metadata().labels))
+    };
+    let mut budgets = view.list(&POD_DISRUPTION_BUDGETS, Some(&pod.key().namespace)).filter(selects);
+    let Some(stored) = budgets.next().filter(|_| !is_idle && pod.metadata().deletion_timestamp.is_none()) else {
+        return Ok(Transaction::default());
+    };
+    if budgets.next().is_some() {
+        let why = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
+        return Err(Status::failure(500, None, why));
+    }
+    let (key, mut budget) = (stored.key(), stored.value(None));
+    let [observed, allowed, healthy, desired] =
+        ["observedGeneration", "disruptionsAllowed", "currentHealthy", "desiredHealthy"]
+            .map(|name| budget["status"][name].as_i64().unwrap_or(0));
+    let preconditions = vec![Precondition::At(key.clone(), stored.revision())];
+    let is_ready = items(&pod.value(None)["status"], "conditions")
+        .iter()
+        .any(|one| one["type"] == "Ready" && one["status"] == "True");
+    if !is_ready
+        && (budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow" || (healthy >= desired && desired > 0))
+    {
+        return Ok(Transaction { preconditions, ..Transaction::default() });
+    }
+    if let Some(failed) = items(&budget["status"], "conditions").iter().find(|one| one["reason"] == "SyncFailed") {
+        let why = format!("does not allow evicting pods currently because it failed sync: {}", text(failed, "message"));
+        return Err(violation(&key.name, &why, 0));
+    }
+    if observed < stored.metadata().generation {
+        return Err(busy(&key.name));
+    }
+    if allowed <= 0 {
+        return Err(violation(&key.name, &format!("needs {desired} healthy pods and has {healthy} currently"), 0));
+    }
+    budget["status"]["disruptionsAllowed"] = (allowed - 1).into();
+    budget["status"]["currentHealthy"] = (healthy - i64::from(is_ready)).max(0).into();
+    Ok(Transaction { preconditions, ..put(rules_of(&key.resource), key, budget)? })
+}
+
+/// 429 for a budget whose status is about to change. `kubectl drain` retries after 429, but gives up after 409.
+pub(crate) fn busy(budget: &str) -> Status {
+    violation(budget, "is still being processed by the server.", 1)
+}
+
+fn violation(budget: &str, why: &str, retry_after_seconds: i32) -> Status {
+    let cause = Cause {
+        reason: "DisruptionBudget".into(),
+        message: format!("The disruption budget {budget} {why}"),
+        field: String::new(),
+    };
+    Status::failure(
+        429,
+        Some(Reason::TooManyRequests),
+        "Cannot evict pod as it would violate the pod's disruption budget.",
+    )
+    .with_details(StatusDetails { causes: vec![cause], retry_after_seconds, ..StatusDetails::default() })
+}

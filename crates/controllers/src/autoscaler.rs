@@ -1,0 +1,263 @@
+//! HorizontalPodAutoscalers. A round takes two reconciles: the first asks the metrics APIs, and the second decides.
+//!
+//! Source: <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#algorithm-details>.
+
+mod behavior;
+mod metric;
+mod replicas;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
+use coracle_api::{Object, ObjectKey, Response, Uid};
+use coracle_base::Instant;
+use serde_json::{Value, json};
+
+use self::behavior::History;
+use self::metric::Metric;
+use self::replicas::Workload;
+use crate::object::{count, list, notice, number, patch_status, read, set_condition, text, value_of, warning};
+use crate::scale::Scale;
+use crate::{Action, Context, Controller, Failure, Outcome, Patch, Watch};
+
+/// The time between rounds, as in Kubernetes.
+const PERIOD: Duration = Duration::from_secs(15);
+const ABLE: &str = "AbleToScale";
+const ACTIVE: &str = "ScalingActive";
+
+/// The controller of HorizontalPodAutoscalers.
+#[derive(Debug, Default)]
+pub struct AutoscalerController {
+    states: BTreeMap<ObjectKey, State>,
+}
+
+/// The memory of one autoscaler. A new leader starts without it, and so waits a whole window before it scales down.
+#[derive(Debug, Default)]
+struct State {
+    uid: Option<Uid>,
+    /// The spec of the last round: the kind has no generation.
+    spec: Value,
+    next_round: Instant,
+    /// The answers of this round, by the index of their metric.
+    answers: BTreeMap<usize, Response>,
+    /// Why the API server refused the last change of the scale.
+    refusal: Option<String>,
+    history: History,
+}
+
+impl Controller for AutoscalerController {
+    fn name(&self) -> &'static str {
+        "horizontal-pod-autoscaler"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::own(HORIZONTAL_POD_AUTOSCALERS)]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let Some((object, value)) = read(context.view, key) else {
+            self.forget(key);
+            return Outcome::default();
+        };
+        let (state, now) = (self.states.entry(key.clone()).or_default(), context.now.mono);
+        if state.uid != object.metadata().uid || state.spec["scaleTargetRef"] != value["spec"]["scaleTargetRef"] {
+            *state = State { uid: object.metadata().uid.clone(), ..State::default() };
+        }
+        if state.spec != value["spec"] {
+            (state.spec, state.next_round) = (value["spec"].clone(), now);
+            state.answers.clear();
+        }
+        let conditions = list(&value["status"]["conditions"]).to_vec();
+        let mut round = Round {
+            context,
+            object: &object,
+            spec: &value["spec"],
+            status: json!({}),
+            conditions,
+            actions: Vec::new(),
+        };
+        if let Some(why) = state.refusal.take() {
+            round.fail(
+                ABLE,
+                "FailedUpdateScale",
+                &format!("the HPA controller was unable to update the target scale: {why}"),
+            );
+        } else if now >= state.next_round {
+            if let Some(questions) = round.run(state) {
+                return questions.into();
+            }
+            state.next_round = now + PERIOD;
+            state.answers.clear();
+        }
+        round.status["conditions"] = round.conditions.into();
+        round.actions.extend(patch_status(&object, &value, round.status));
+        Outcome { requeue_after: Some(state.next_round.saturating_since(now)), ..round.actions.into() }
+    }
+
+    fn fetched(&mut self, key: &ObjectKey, index: usize, response: &Response) {
+        if let Some(state) = self.states.get_mut(key) {
+            state.answers.insert(index, response.clone());
+        }
+    }
+
+    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        if let Some((state, failure)) =
+            self.states.get_mut(key).zip(failures.iter().find(|failure| failure.target != *key))
+        {
+            state.refusal = Some(failure.status.message.clone());
+            state.history.undo_change();
+        }
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.states.remove(key);
+    }
+}
+
+/// One decision as it comes together.
+struct Round<'a> {
+    context: Context<'a>,
+    object: &'a Object,
+    spec: &'a Value,
+    status: Value,
+    conditions: Vec<Value>,
+    actions: Vec<Action>,
+}
+
+impl Round<'_> {
+    /// Decides, or returns the requests for the metrics that the decision needs.
+    fn run(&mut self, state: &mut State) -> Option<Vec<Action>> {
+        let (view, key, spec) = (self.context.view, self.object.key(), self.spec);
+        let [version, kind, name] = ["apiVersion", "kind", "name"].map(|field| text(&spec["scaleTargetRef"][field]));
+        let scale = match Scale::of(view, &key.namespace, version, kind, name) {
+            Ok(scale) => scale,
+            Err(why) => {
+                self.fail(
+                    ABLE,
+                    "FailedGetScale",
+                    &format!("the HPA controller was unable to get the target's current scale: {why}"),
+                );
+                return None;
+            }
+        };
+        self.set(ABLE, true, "SucceededGetScale", "the HPA controller was able to get the target's current scale");
+        self.status["currentReplicas"] = count(scale.desired);
+        let (least, most) = (number(&spec["minReplicas"], 1), number(&spec["maxReplicas"], 1));
+        if scale.desired == 0 {
+            self.status["desiredReplicas"] = 0.into();
+            self.set(
+                ACTIVE,
+                false,
+                "ScalingDisabled",
+                "scaling is disabled since the replica count of the target is zero",
+            );
+        } else if let Some(rival) = self.rival() {
+            self.fail(ACTIVE, "AmbiguousSelector", &format!("the HPA {rival:?} controls the same target"));
+        } else if scale.desired > most {
+            self.rescale(&mut state.history, &scale, most, "Current number of replicas above Spec.MaxReplicas");
+        } else if scale.desired < least {
+            self.rescale(&mut state.history, &scale, least, "Current number of replicas below Spec.MinReplicas");
+        } else if let Some(selector) = &scale.selector {
+            let metrics: Vec<Metric<'_>> = list(&spec["metrics"]).iter().map(Metric::of).collect();
+            if state.answers.len() < metrics.len() {
+                return Some(metrics.iter().map(|metric| metric.request(view, key, selector)).collect());
+            }
+            self.follow(state, &metrics, &Workload::of(self.context, &scale, selector, spec));
+        } else {
+            self.fail(ACTIVE, "InvalidSelector", "the HPA target's scale is missing a selector");
+        }
+        None
+    }
+
+    /// Another autoscaler of the same target. The two would undo each other's changes.
+    fn rival(&self) -> Option<String> {
+        let (view, key) = (self.context.view, self.object.key());
+        let mut others = view.list(&key.resource, Some(&key.namespace)).filter(|other| other.key() != key);
+        let target = &self.spec["scaleTargetRef"];
+        let rival = others
+            .find(|other| value_of(view, other).is_some_and(|other| other["spec"]["scaleTargetRef"] == *target))?;
+        Some(rival.key().name.to_string())
+    }
+
+    /// Scales to the largest size that a metric asks for, as far as the behavior allows.
+    fn follow(&mut self, state: &mut State, metrics: &[Metric<'_>], workload: &Workload<'_>) {
+        let (mut statuses, mut proposals, mut failure) = (Vec::new(), Vec::new(), None);
+        for (metric, answer) in metrics.iter().zip(state.answers.values()) {
+            match workload.propose(metric, answer) {
+                Ok((replicas, current)) => {
+                    statuses.push(metric.status(current));
+                    proposals.push((replicas, metric.describe()));
+                }
+                Err(why) => {
+                    statuses.push(json!({"type": ""}));
+                    failure
+                        .get_or_insert((metric.failure_reason, format!("failed to get {}: {why}", metric.describe())));
+                }
+            }
+        }
+        self.status["currentMetrics"] = statuses.into();
+        let current = workload.scale.desired;
+        // A metric that is missing might have asked for more, so the others may not scale down.
+        let largest = proposals.into_iter().max().filter(|(replicas, _)| failure.is_none() || *replicas >= current);
+        let Some((proposal, name)) = largest else {
+            if let Some((reason, why)) = failure {
+                self.fail(ACTIVE, reason, &format!("the HPA was unable to compute the replica count: {why}"));
+            }
+            return;
+        };
+        self.actions.extend(failure.map(|(reason, why)| warning(self.object, reason, why)));
+        self.set(
+            ACTIVE,
+            true,
+            "ValidMetricFound",
+            &format!("the HPA was able to successfully calculate a replica count from {name}"),
+        );
+        let now = self.context.now.mono;
+        let (stable, (reason, message)) = state.history.stabilize(&self.spec["behavior"], current, proposal, now);
+        self.set(ABLE, true, reason, message);
+        let (wanted, (reason, message)) = state.history.limit(self.spec, current, stable, now);
+        self.set("ScalingLimited", wanted != stable, reason, message);
+        let why = if wanted > current { format!("{name} above target") } else { "All metrics below target".to_owned() };
+        self.rescale(&mut state.history, workload.scale, wanted, &why);
+    }
+
+    fn rescale(&mut self, history: &mut History, scale: &Scale, wanted: i64, why: &str) {
+        self.status["desiredReplicas"] = wanted.into();
+        if wanted == scale.desired {
+            return;
+        }
+        history.note_change(wanted - scale.desired, self.context.now.mono);
+        let patch = Patch::Merge(json!({"spec": {"replicas": wanted}}));
+        self.actions.push(Action::Patch { key: scale.object.key().clone(), subresource: Some("scale"), patch });
+        self.actions.push(notice(self.object, "SuccessfulRescale", format!("New size: {wanted}; reason: {why}")));
+        self.status["lastScaleTime"] = self.context.now.wall.rfc3339().into();
+        self.set(
+            ABLE,
+            true,
+            "SucceededRescale",
+            &format!("the HPA controller was able to update the target scale to {wanted}"),
+        );
+    }
+
+    fn set(&mut self, condition: &str, holds: bool, reason: &str, message: &str) {
+        set_condition(
+            &mut self.conditions,
+            condition,
+            if holds { "True" } else { "False" },
+            reason,
+            message,
+            self.context.now.wall,
+        );
+    }
+
+    fn fail(&mut self, condition: &str, reason: &'static str, message: &str) {
+        if !self.conditions.iter().any(|known| known["message"] == message) {
+            self.actions.push(warning(self.object, reason, message));
+        }
+        self.set(condition, false, reason, message);
+    }
+}
+
+#[cfg(test)]
+mod tests;

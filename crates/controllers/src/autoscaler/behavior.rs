@@ -1,0 +1,113 @@
+//! `spec.behavior`: stabilization windows, and policies that limit the rate of change.
+
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use coracle_base::Instant;
+use serde_json::Value;
+
+use crate::object::{list, number, text};
+
+/// The entries of each list. The longest window has 240 rounds; each change of the spec adds one.
+const KEPT_MAX: usize = 512;
+const SCALE_DOWN_WINDOW_SECONDS: i64 = 300;
+
+/// The reason and the message of a condition.
+type Verdict = (&'static str, &'static str);
+
+/// Numbers with their times, oldest first.
+#[derive(Debug, Default)]
+struct Series(VecDeque<(Instant, i64)>);
+
+impl Series {
+    fn push(&mut self, number: i64, now: Instant) {
+        if self.0.len() == KEPT_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((now, number));
+    }
+
+    fn within(&self, seconds: i64, now: Instant) -> impl Iterator<Item = i64> {
+        let window = Duration::from_secs(seconds.unsigned_abs());
+        self.0.iter().rev().take_while(move |(at, _)| now.saturating_since(*at) < window).map(|(_, number)| *number)
+    }
+}
+
+/// An autoscaler's recent proposals and changes.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    proposals: Series,
+    changes: Series,
+}
+
+impl History {
+    pub(super) fn note_change(&mut self, replicas: i64, now: Instant) {
+        self.changes.push(replicas, now);
+    }
+
+    pub(super) fn undo_change(&mut self) {
+        self.changes.0.pop_back();
+    }
+
+    /// Moves from the current size only as far as all proposals of the window agree.
+    pub(super) fn stabilize(&mut self, behavior: &Value, current: i64, proposal: i64, now: Instant) -> (i64, Verdict) {
+        if self.proposals.0.is_empty() {
+            self.proposals.push(current, now);
+        }
+        let recent = |rules: &str, default| {
+            self.proposals.within(number(&behavior[rules]["stabilizationWindowSeconds"], default), now)
+        };
+        let lowest = recent("scaleUp", 0).fold(proposal, i64::min);
+        let highest = recent("scaleDown", SCALE_DOWN_WINDOW_SECONDS).fold(proposal, i64::max);
+        self.proposals.push(proposal, now);
+        let stable = current.clamp(lowest, highest);
+        let verdict = match stable.cmp(&proposal) {
+            Ordering::Equal => ("ReadyForNewScale", "recommended size matches current size"),
+            Ordering::Less => (
+                "ScaleUpStabilized",
+                "recent recommendations were lower than current one, applying the lowest recent recommendation",
+            ),
+            Ordering::Greater => (
+                "ScaleDownStabilized",
+                "recent recommendations were higher than current one, applying the highest recent recommendation",
+            ),
+        };
+        (stable, verdict)
+    }
+
+    /// Keeps a size within `minReplicas`, `maxReplicas` and the policies.
+    pub(super) fn limit(&self, spec: &Value, current: i64, wanted: i64, now: Instant) -> (i64, Verdict) {
+        let (least, most) = (number(&spec["minReplicas"], 1), number(&spec["maxReplicas"], 1));
+        // Without a behavior Kubernetes doubles at most, but always allows four.
+        let ceiling = self.reach(&spec["behavior"]["scaleUp"], 1, current, now).unwrap_or((2 * current).max(4));
+        let floor = self.reach(&spec["behavior"]["scaleDown"], -1, current, now).unwrap_or(0);
+        if wanted > ceiling && ceiling < most {
+            (ceiling, ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate"))
+        } else if wanted > most {
+            (most, ("TooManyReplicas", "the desired replica count is more than the maximum replica count"))
+        } else if wanted < floor && floor > least {
+            (floor, ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate"))
+        } else if wanted < least {
+            (least, ("TooFewReplicas", "the desired replica count is less than the minimum replica count"))
+        } else {
+            (wanted, ("DesiredWithinRange", "the desired count is within the acceptable range"))
+        }
+    }
+
+    /// The farthest size that the policies allow, upward for a `sign` of 1 and downward for -1. `None` without policies.
+    fn reach(&self, rules: &Value, sign: i64, current: i64, now: Instant) -> Option<i64> {
+        let distances = list(&rules["policies"]).iter().map(|policy| {
+            let changed: i64 = self.changes.within(number(&policy["periodSeconds"], 0), now).sum();
+            let (start, value) = ((current - changed).clamp(0, i32::MAX.into()), number(&policy["value"], 0));
+            let step = if policy["type"] == "Percent" { (start * value + 99) / 100 } else { value };
+            (step - sign * (current - start)).max(0)
+        });
+        let distance = match text(&rules["selectPolicy"]) {
+            "Disabled" => 0,
+            "Min" => distances.min()?,
+            _ => distances.max()?,
+        };
+        Some(current + sign * distance)
+    }
+}

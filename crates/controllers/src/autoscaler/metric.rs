@@ -1,0 +1,90 @@
+//! An item of `spec.metrics`: the request for its values, its name in messages, and its item of the status.
+
+use coracle_api::resources::API_SERVICES;
+use coracle_api::{LabelSelector, ObjectKey};
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use crate::Action;
+use crate::object::text;
+
+#[derive(Debug)]
+pub(super) struct Metric<'a> {
+    /// `Resource`, `ContainerResource`, `Pods`, `Object` or `External`.
+    pub(super) kind: &'a str,
+    /// The name of the field that describes a metric of this kind, and its value.
+    field: &'static str,
+    pub(super) source: &'a Value,
+    pub(super) failure_reason: &'static str,
+}
+
+impl<'a> Metric<'a> {
+    pub(super) fn of(metric: &'a Value) -> Self {
+        let kind = text(&metric["type"]);
+        let (field, failure_reason) = match kind {
+            "ContainerResource" => ("containerResource", "FailedGetContainerResourceMetric"),
+            "Pods" => ("pods", "FailedGetPodsMetric"),
+            "Object" => ("object", "FailedGetObjectMetric"),
+            "External" => ("external", "FailedGetExternalMetric"),
+            _ => ("resource", "FailedGetResourceMetric"),
+        };
+        Self { kind, field, source: &metric[field], failure_reason }
+    }
+
+    /// The read of the metrics API that has this metric. Adapters serve the custom and the external API as APIServices.
+    pub(super) fn request(&self, view: &View, autoscaler: &ObjectKey, pods: &LabelSelector) -> Action {
+        let name = text(&self.source["metric"]["name"]);
+        let series = LabelSelector::from_value(&self.source["metric"]["selector"]).unwrap_or_default().to_string();
+        let has_newer = view.object(&ObjectKey::new(API_SERVICES, "", "v1beta2.custom.metrics.k8s.io")).is_some();
+        let custom = if has_newer { "custom.metrics.k8s.io/v1beta2" } else { "custom.metrics.k8s.io/v1beta1" };
+        let (api, rest, mut query) = match self.kind {
+            "External" => ("external.metrics.k8s.io/v1beta1", name.to_owned(), vec![("labelSelector", series)]),
+            "Object" => (custom, format!("{}/{name}", self.described(view)), vec![("metricLabelSelector", series)]),
+            "Pods" => (
+                custom,
+                format!("pods/*/{name}"),
+                vec![("labelSelector", pods.to_string()), ("metricLabelSelector", series)],
+            ),
+            _ => ("metrics.k8s.io/v1beta1", "pods".to_owned(), vec![("labelSelector", pods.to_string())]),
+        };
+        query.retain(|(_, value)| !value.is_empty());
+        Action::Get {
+            key: autoscaler.clone(),
+            path: format!("/apis/{api}/namespaces/{}/{rest}", autoscaler.namespace),
+            query,
+        }
+    }
+
+    /// The part of a path that names `describedObject`.
+    fn described(&self, view: &View) -> String {
+        let [version, kind, name] =
+            ["apiVersion", "kind", "name"].map(|field| text(&self.source["describedObject"][field]));
+        let (registry, group) = (view.registry(), version.split_once('/').map_or("", |(group, _)| group));
+        match registry.resources_of(group).find(|resource| resource.gvk.kind == kind) {
+            _ if group.is_empty() && kind == "Namespace" => "metrics".to_owned(),
+            Some(resource) => format!("{}/{name}", resource.published()),
+            // The adapter's refusal names the unknown kind.
+            None => format!("{kind}/{name}"),
+        }
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let Some(resource) = self.source["name"].as_str() else {
+            return format!("{} metric {}", self.field, text(&self.source["metric"]["name"]));
+        };
+        let whose = if self.kind == "Resource" { "" } else { " container" };
+        let how = if self.source["target"]["averageUtilization"].is_null() {
+            ""
+        } else {
+            " utilization (percentage of request)"
+        };
+        format!("{resource}{whose} resource{how}")
+    }
+
+    pub(super) fn status(&self, current: Value) -> Value {
+        let mut source = self.source.as_object().cloned().unwrap_or_default();
+        source.remove("target");
+        source.insert("current".into(), current);
+        json!({"type": self.kind, self.field: source})
+    }
+}

@@ -1,0 +1,56 @@
+//! Creates the claim of each generic ephemeral volume. The pod owns the claim, so the garbage collector deletes it.
+
+use std::collections::BTreeMap;
+
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, PODS};
+use coracle_api::{ObjectKey, storage};
+
+use crate::object::{controller_key, controller_reference, from_template, list, warning};
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
+
+/// The controller of generic ephemeral volumes.
+#[derive(Debug, Default)]
+pub struct EphemeralVolumeController {
+    /// The last refusal for each pod, until an Event reports it.
+    refusals: BTreeMap<ObjectKey, String>,
+}
+
+impl Controller for EphemeralVolumeController {
+    fn name(&self) -> &'static str {
+        "ephemeral-volume-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::of(PODS, |_, pod| storage::claims_of(pod).take(1).map(|_| pod.key().clone()).collect()),
+            Watch::of(PERSISTENT_VOLUME_CLAIMS, |_, claim| Vec::from_iter(controller_key(claim, &PODS, "Pod"))),
+        ]
+    }
+
+    fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
+        let refusal = self.refusals.remove(key);
+        let Some(pod) = view.object(key).filter(|pod| pod.metadata().deletion_timestamp.is_none()) else {
+            return Outcome::default();
+        };
+        if storage::claims_of(pod).all(|claim| view.object(&claim).is_some()) {
+            return Outcome::default();
+        }
+        let mut actions =
+            Vec::from_iter(refusal.map(|why| warning(pod, "FailedBinding", format!("ephemeral volume: {why}"))));
+        for volume in list(&pod.value(None)["spec"]["volumes"]) {
+            let template = volume["ephemeral"].get("volumeClaimTemplate");
+            let Some((template, name)) = template.zip(storage::claim_name(&key.name, volume)) else { continue };
+            let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &name);
+            if view.object(&key).is_none() {
+                let mut object = from_template(template, &PERSISTENT_VOLUME_CLAIM, &name);
+                object["metadata"]["ownerReferences"] = [controller_reference(pod, &POD)].into();
+                actions.push(Action::Create { key, object });
+            }
+        }
+        actions.into()
+    }
+
+    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
+        self.refusals.extend(failures.first().map(|failure| (key.clone(), failure.status.message.clone())));
+    }
+}

@@ -1,0 +1,174 @@
+//! The folders of a node's local volumes: made for a new PersistentVolume, found again after a move, and removed with it.
+//!
+//! The volume controller decides which volumes exist. A folder without a volume is never touched: an older backup may not know it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::{FOLDER, FOLDER_FAILED, VOLUME_PROTECTION, attribute};
+use coracle_api::{Method, Object, Request, UserInfo};
+use coracle_images::files::{create_private_dir, remove_dir};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::member::{Member, Site};
+use crate::process::Process;
+
+/// The folder of a data directory that holds the volumes.
+pub(crate) const VOLUMES: &str = "volumes";
+/// The wait after a failure, unless a volume changes sooner.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The folders of one node.
+#[derive(Debug)]
+pub(crate) struct Folders {
+    process: Arc<Process>,
+    node: String,
+    /// The member's data directory.
+    directory: Option<PathBuf>,
+    /// Stands in for it in a cluster that keeps nothing, from the first volume on.
+    temporary: Option<TempDir>,
+    #[cfg(feature = "docker")]
+    docker: Option<PathBuf>,
+}
+
+impl Folders {
+    pub(crate) fn new(site: &Site, member: &Member) -> Self {
+        Self {
+            process: Arc::clone(&member.process),
+            node: site.name_of(member.id),
+            directory: site.directory_of(member.id).map(|directory| directory.path().to_owned()),
+            temporary: None,
+            #[cfg(feature = "docker")]
+            docker: site.settings.docker.clone(),
+        }
+    }
+
+    /// Runs until the member stops. It has a timer only after a failure.
+    pub(crate) async fn run(mut self) {
+        let shutdown = self.process.shutdown.clone();
+        shutdown.run_until_cancelled(Box::pin(self.follow())).await;
+        if let Some(temporary) = &self.temporary
+            && let Err(error) = self.remove(temporary.path().join(VOLUMES)).await
+        {
+            tracing::warn!(%error, "the temporary volumes stay");
+        }
+    }
+
+    async fn follow(&mut self) {
+        let (mut views, mut done) = (self.process.views.clone(), BTreeMap::new());
+        loop {
+            let view = self.process.view();
+            let seen = view.last_change(&PERSISTENT_VOLUMES);
+            let volumes: Vec<_> = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &self.node).cloned().collect();
+            drop(view);
+            let before = std::mem::take(&mut done);
+            for volume in &volumes {
+                if before.get(volume.key()) == Some(&volume.revision()) || self.reconcile(volume).await {
+                    done.insert(volume.key().clone(), volume.revision());
+                }
+            }
+            tokio::select! {
+                true = async { views.wait_for(|view| view.last_change(&PERSISTENT_VOLUMES) != seen).await.is_ok() } => {}
+                () = tokio::time::sleep(RETRY), if done.len() < volumes.len() => {}
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Brings the folder and the volume into agreement. Returns false if that has to be tried again.
+    async fn reconcile(&mut self, object: &Object) -> bool {
+        let volume = object.value(None);
+        let (is_done, subresource, patch) = match self.change_folder(object, &volume).await {
+            Ok(Some(metadata)) => (true, "", json!({"metadata": metadata})),
+            Ok(None) if volume["status"]["reason"] != FOLDER_FAILED => return true,
+            Ok(None) => (true, "/status", json!({"status": {"reason": null, "message": null}})),
+            Err(error) => {
+                let message = format!("the folder of volume {} on node {:?}: {error}", object.key().name, self.node);
+                (false, "/status", json!({"status": {"reason": FOLDER_FAILED, "message": message}}))
+            }
+        };
+        let path = format!("/api/v1/persistentvolumes/{}{subresource}", object.key().name);
+        let request = Request::new(Method::Patch, path, UserInfo::admin("system:coracle:volumes"))
+            .query("fieldManager", "coracle-volumes")
+            .content_type("application/strategic-merge-patch+json");
+        self.process.respond(request.json(patch)).await.is_success() && is_done
+    }
+
+    /// Does the next step on the disk. Returns the patch of the metadata that follows from it.
+    async fn change_folder(&mut self, object: &Object, volume: &Value) -> io::Result<Option<Value>> {
+        let (metadata, tail) = (object.metadata(), Path::new(VOLUMES).join(&*object.key().name));
+        let has = |finalizer: &str| metadata.finalizers.iter().any(|name| name == finalizer);
+        let (is_going, uid) = (metadata.deletion_timestamp.is_some(), &metadata.uid);
+        if !has(FOLDER) && !is_going {
+            // The finalizer comes before the folder, so that no deletion can miss the folder.
+            return Ok(Some(json!({"uid": uid, "finalizers": [FOLDER]})));
+        }
+        let own = self.root()?.join(&tail);
+        // A client may edit the annotation, and the folder that it names may get removed.
+        let recorded =
+            volume["metadata"]["annotations"][FOLDER].as_str().map(PathBuf::from).filter(|path| path.ends_with(&tail));
+        let candidates = [Some(own.clone()), recorded.clone()];
+        let found = blocking(|| Ok(candidates.into_iter().flatten().find(|path| path.is_dir()))).await?;
+        if is_going && !has(VOLUME_PROTECTION) {
+            if let Some(folder) =
+                found.filter(|_| has(FOLDER) && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete")
+            {
+                self.remove(folder).await?;
+            }
+            return Ok(has(FOLDER).then(|| json!({"uid": uid, "$deleteFromPrimitiveList/finalizers": [FOLDER]})));
+        }
+        let path = own.to_str().ok_or_else(|| io::Error::other("the data directory's path is not UTF-8"))?.to_owned();
+        match (found, recorded) {
+            (_, None) => blocking(move || make(&own)).await?,
+            (None, Some(_)) => {
+                return Err(io::Error::other(format!("it is missing: move it to {path}, or delete the claim")));
+            }
+            (found, recorded) if found == recorded => return Ok(None),
+            _ => {}
+        }
+        Ok(Some(json!({"uid": uid, "annotations": {FOLDER: path}})))
+    }
+
+    fn root(&mut self) -> io::Result<PathBuf> {
+        match (&self.directory, &mut self.temporary) {
+            (Some(directory), _) => std::path::absolute(directory),
+            (None, Some(temporary)) => Ok(temporary.path().to_owned()),
+            (None, vacant) => Ok(vacant.insert(TempDir::with_prefix("coracle-volumes-")?).path().to_owned()),
+        }
+    }
+
+    async fn remove(&self, folder: PathBuf) -> io::Result<()> {
+        let path = folder.clone();
+        let Err(error) = blocking(move || remove_dir(&path)).await else { return Ok(()) };
+        // Containers write as any user, and only the Engine may remove such files.
+        #[cfg(feature = "docker")]
+        if let Some(socket) = self.docker.clone().filter(|_| error.kind() == io::ErrorKind::PermissionDenied) {
+            return coracle_runtime_docker::remove_files(socket, folder).await.map_err(io::Error::other);
+        }
+        Err(error)
+    }
+}
+
+/// Makes a folder durably. Every user of a container may write to it, while its parent keeps the machine's users out.
+fn make(folder: &Path) -> io::Result<()> {
+    folder.parent().map_or(Ok(()), create_private_dir)?;
+    create_private_dir(folder)?;
+    #[cfg(unix)]
+    {
+        fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
+        for level in folder.ancestors().take(3) {
+            fs::File::open(level)?.sync_all()?;
+        }
+    }
+    Ok(())
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}

@@ -1,0 +1,78 @@
+//! Pods that hold their place on a node while their claims are being bound.
+//!
+//! A local volume never moves. Without the place, two replicas that must keep apart could both get their volumes on one node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
+use coracle_api::{Object, ObjectKey, storage};
+use coracle_base::Instant;
+
+use super::Scheduler;
+use crate::decision::Decision;
+use crate::pod_info::PodInfo;
+use crate::volumes::Patches;
+
+/// How long a binding may take before the pod reports that it waits.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Reservation {
+    until: Instant,
+    /// The claims and volumes that its decision writes.
+    pub(super) writing: Vec<ObjectKey>,
+}
+
+impl Scheduler {
+    /// The decision on a pod that has its place, but not yet this claim's volume.
+    pub(super) fn reserve(
+        &mut self,
+        pod: &PodInfo,
+        claim: &str,
+        patches: Patches,
+        before: Option<Reservation>,
+    ) -> Decision {
+        let until = before.filter(|_| patches.is_empty()).map_or(self.now + PATIENCE, |before| before.until);
+        let writing = patches.iter().map(|(key, _)| key.clone()).collect();
+        self.reserved.insert(pod.key.clone(), Reservation { until, writing });
+        if until <= self.now {
+            return self.refuse(pod, format!("persistentvolumeclaim {claim:?} is not bound yet: its Events say why"));
+        }
+        Decision::Reserve { pod: pod.key.clone(), uid: pod.uid.clone(), patches }
+    }
+
+    /// The writes of a pod's reservation are done, or refused.
+    pub(super) fn reservation_settled(&mut self, pod: &ObjectKey, ok: bool) {
+        let Some(reservation) = self.reserved.get_mut(pod) else { return };
+        reservation.writing.clear();
+        if ok {
+            self.queue.hold(pod, reservation.until, self.now);
+        } else {
+            self.queue.retry(pod, self.now);
+        }
+    }
+
+    /// Gives up the place that a pod holds.
+    pub(super) fn release(&mut self, pod: &ObjectKey) -> Option<Reservation> {
+        let reservation = self.reserved.remove(pod)?;
+        self.cluster.remove(pod);
+        Some(reservation)
+    }
+
+    /// Wakes the waiting pods that a changed claim, a free volume or a class may help.
+    pub(super) fn storage_changed(&mut self, object: &Object) {
+        let key = object.key();
+        if key.resource == PERSISTENT_VOLUME_CLAIMS {
+            let neighbours = self.pods.range(ObjectKey::new(PODS, &key.namespace, "")..).map(|(_, pod)| pod);
+            let uses = |pod: &&Arc<PodInfo>| pod.claims.contains(key);
+            for pod in neighbours.take_while(|pod| pod.key.namespace == key.namespace).filter(uses) {
+                self.queue.wake(&pod.key, self.now);
+            }
+        } else if key.resource == STORAGE_CLASSES
+            || (key.resource == PERSISTENT_VOLUMES && storage::claim_of(object).is_none())
+        {
+            self.queue.wake_all(self.now);
+        }
+    }
+}

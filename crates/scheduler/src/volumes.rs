@@ -1,0 +1,180 @@
+//! The nodes that a pod's claims allow, and the writes that tie its unbound claims to the chosen node.
+//!
+//! Claims and volumes are read from the view at each decision, so a pod without claims costs nothing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::{self, Decoded, NO_PROVISIONER, SELECTED_NODE, attribute};
+use coracle_api::{Object, ObjectKey};
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use crate::cluster_view::{ClusterView, Node};
+use crate::pod_info::PodInfo;
+use crate::reasons::Refusal;
+use crate::terms::{NodeTerm, items};
+
+const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
+const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
+
+/// Merge patches of claims and volumes.
+pub(crate) type Patches = Vec<(ObjectKey, Value)>;
+
+/// The claims of one pod.
+#[derive(Debug, Default)]
+pub(crate) struct Volumes {
+    /// Claims that have their volume, by name.
+    fixed: Vec<(Arc<str>, Volume)>,
+    open: Vec<Open>,
+    /// A claim that is not bound yet.
+    pub(crate) pending: Option<Arc<str>>,
+}
+
+#[derive(Debug)]
+struct Volume {
+    stored: Decoded,
+    /// One of these must match a node, unless there are none.
+    terms: Vec<NodeTerm>,
+}
+
+/// A claim that waits for its first consumer.
+#[derive(Debug)]
+struct Open {
+    claim: Decoded,
+    class: Arc<Value>,
+    offers: Vec<Volume>,
+}
+
+impl Volume {
+    fn of(stored: Decoded) -> Self {
+        let terms = items(&stored.1["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"])
+            .iter()
+            .map(NodeTerm::of)
+            .collect();
+        Self { stored, terms }
+    }
+
+    fn is_at(&self, node: &Node) -> bool {
+        self.terms.is_empty() || self.terms.iter().any(|term| term.matches(&node.name, &node.spec.labels))
+    }
+}
+
+impl Volumes {
+    /// Reads a pod's claims. `taken` has the volumes that are being reserved for other pods.
+    ///
+    /// # Errors
+    ///
+    /// Why no node can take the pod.
+    pub(crate) fn of(
+        view: &View,
+        cluster: &ClusterView,
+        pod: &PodInfo,
+        taken: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Result<Self, String> {
+        let decoded = |object: &Arc<Object>| Some((Arc::clone(object), view.decode::<Value>(object)?));
+        let reserved_for = |claim: &str| view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim).filter_map(decoded);
+        let mut volumes = Self::default();
+        for key in &pod.claims {
+            let name = &key.name;
+            let found = view.object(key).and_then(decoded);
+            let (object, claim) = found.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
+            check_use(view, cluster, pod, &object, &claim)
+                .map_err(|why| format!("persistentvolumeclaim {name:?} {why}"))?;
+            if claim["status"]["phase"] != "Bound" {
+                volumes.pending = Some(Arc::clone(name));
+            }
+            let named = storage::volume_of(&claim);
+            let is_own = |(stored, volume): &Decoded| {
+                volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"]
+                    && named.as_ref().is_none_or(|key| key == stored.key())
+            };
+            if let Some(own) = reserved_for(&storage::claim_attribute(key)).find(is_own) {
+                volumes.fixed.push((Arc::clone(name), Volume::of(own)));
+                continue;
+            }
+            let class = view
+                .typed::<Value>(&storage::class_of(&claim))
+                .filter(|class| named.is_none() && storage::waits_for_consumer(class));
+            let class = class.ok_or("pod has unbound immediate PersistentVolumeClaims")?;
+            let free = reserved_for("").filter(|(volume, _)| !taken(volume.key()));
+            let offers = storage::offers(&claim, free).into_iter().map(Volume::of).collect();
+            volumes.open.push(Open { claim: (object, claim), class, offers });
+            volumes.pending = Some(Arc::clone(name));
+        }
+        Ok(volumes)
+    }
+
+    /// Why the claims keep the pod off a node.
+    pub(crate) fn refusal(&self, node: &Node) -> Option<Refusal> {
+        if !self.fixed.iter().all(|(_, volume)| volume.is_at(node)) {
+            return Some(Refusal::for_good(AFFINITY));
+        }
+        self.patches(node).is_none().then(|| Refusal::for_good(NO_VOLUME))
+    }
+
+    /// The writes that give each open claim a volume on this node; `None` where one cannot have any.
+    pub(crate) fn patches(&self, node: &Node) -> Option<Patches> {
+        let (mut patches, mut chosen) = (Patches::new(), BTreeSet::new());
+        for Open { claim: (object, claim), class, offers } in &self.open {
+            match claim["metadata"]["annotations"][SELECTED_NODE].as_str() {
+                Some(selected) if *selected == *node.name => continue,
+                Some(_) => return None,
+                None => {}
+            }
+            let (target, mut patch) =
+                match offers.iter().find(|offer| offer.is_at(node) && chosen.insert(offer.stored.0.key())) {
+                    Some(Volume { stored: (stored, volume), .. }) => (stored, storage::reservation(volume, claim)),
+                    None if class["provisioner"] == NO_PROVISIONER || !storage::allows(class, &node.spec.labels) => {
+                        return None;
+                    }
+                    None => (object, json!({"metadata": {"annotations": {SELECTED_NODE: &*node.name}}})),
+                };
+            patch["metadata"]["resourceVersion"] = target.revision().to_string().into();
+            patches.push((target.key().clone(), patch));
+        }
+        Some(patches)
+    }
+
+    /// The sentence for a pod that waits because the node of one of its local volumes takes no pods.
+    pub(crate) fn absence(&self, cluster: &ClusterView) -> Option<String> {
+        const AWAY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
+        self.fixed.iter().find_map(|(claim, volume)| {
+            let name = storage::local_node(&volume.stored.1)?;
+            let state = match cluster.node(name) {
+                None => "no longer in the cluster",
+                Some(node) if node.spec.taints.iter().any(|taint| AWAY.contains(&taint.key.as_str())) => "not ready",
+                Some(node) if node.spec.unschedulable => "cordoned",
+                Some(_) => return None,
+            };
+            Some(storage::away(claim, name, state))
+        })
+    }
+}
+
+/// Whether the pod may use an existing claim. The error continues a sentence about the claim.
+fn check_use(view: &View, cluster: &ClusterView, pod: &PodInfo, object: &Object, claim: &Value) -> Result<(), String> {
+    let (key, metadata) = (object.key(), object.metadata());
+    if metadata.deletion_timestamp.is_some() {
+        return Err("is being deleted".into());
+    }
+    if claim["status"]["phase"] == "Lost" {
+        return Err(format!("bound to non-existent persistentvolume {}", claim["spec"]["volumeName"]));
+    }
+    let is_ephemeral = |volume: &Value| {
+        volume["ephemeral"].is_object() && storage::claim_name(&pod.key.name, volume).as_deref() == Some(&*key.name)
+    };
+    if key.name.starts_with(&*pod.key.name)
+        && metadata.controller().is_none_or(|owner| owner.uid != pod.uid)
+        && view.typed::<Value>(&pod.key).is_some_and(|pod| items(&pod["spec"]["volumes"]).iter().any(is_ephemeral))
+    {
+        return Err("was not created for this pod's ephemeral volume".into());
+    }
+    if items(&claim["spec"]["accessModes"]).iter().any(|mode| mode == "ReadWriteOncePod")
+        && let Some((_, other)) = cluster.placed().find(|(_, other)| other.claims.contains(key))
+    {
+        return Err(format!("has the access mode ReadWriteOncePod, and pod {:?} uses it", other.key.name));
+    }
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! Local volumes on a real disk: for WebAssembly, and for a database in a container.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Docker, Options, eventually};
+use crate::tests;
+
+tests! {
+    a_guest_finds_its_folder_again_until_the_claim_is_deleted: [Kubectl],
+    postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
+}
+
+const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
+                     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
+
+/// Makes the folder `seen` in its first mount, and exits with WASI's error number.
+const MARKER: &str = r#"(module
+    (import "wasi_snapshot_preview1" "path_create_directory" (func $make (param i32 i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
+    (memory (export "memory") 1)
+    (data (i32.const 0) "seen")
+    (func (export "_start") (call $exit (call $make (i32.const 3) (i32.const 0) (i32.const 4)))))"#;
+const EXISTS: i64 = 20;
+
+fn mounting(image: &str, read_only: bool) -> Value {
+    json!({
+        "containers": [{"name": "main", "image": image, "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data", "readOnly": read_only}}],
+    })
+}
+
+fn folder(cluster: &Cluster) -> PathBuf {
+    let volumes = cluster.get("/api/v1/persistentvolumes");
+    volumes["items"][0]["metadata"]["annotations"]["coracle.dev/folder"]
+        .as_str()
+        .expect("the node made a folder")
+        .into()
+}
+
+#[track_caller]
+fn until_event(cluster: &Cluster, sentence: &str) {
+    cluster.wait(sentence, "/api/v1/namespaces/default/events", |events| events.to_string().contains(sentence));
+}
+
+fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
+    let mut cluster = Cluster::up();
+    cluster.import("coracle.test/marker:1", MARKER);
+    cluster.apply(&format!("---\n{CLAIM}"));
+    let start = |cluster: &Cluster, name: &str, read_only| {
+        let mut spec = mounting("coracle.test/marker:1", read_only);
+        spec["restartPolicy"] = "Never".into();
+        cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    };
+    let exit_code =
+        |cluster: &Cluster, name: &str| {
+            let code = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64();
+            code(&cluster.wait("the guest has ended", &format!("/api/v1/namespaces/default/pods/{name}"), |pod| {
+                code(pod).is_some()
+            }))
+        };
+    start(&cluster, "reader", true);
+    assert_ne!(exit_code(&cluster, "reader"), Some(0));
+    start(&cluster, "writer", false);
+    assert_eq!(exit_code(&cluster, "writer"), Some(0));
+
+    let folder = folder(&cluster);
+    cluster.signal("KILL");
+    fs::rename(&folder, cluster.path("aside")).unwrap();
+    cluster.start(&[]);
+    start(&cluster, "later", false);
+    until_event(&cluster, "it is missing: move it to");
+    fs::rename(cluster.path("aside"), &folder).unwrap();
+    assert_eq!(exit_code(&cluster, "later"), Some(EXISTS));
+
+    cluster.kubectl("delete pods,pvc --all");
+    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
+    assert!(!folder.exists());
+}
+
+fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
+    const IMAGE: &str = "coracle.test/postgresql:1";
+    let docker = Docker::new();
+    docker.postgresql(IMAGE);
+    let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
+    let mut cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
+    let labels = json!({"app": "db"});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": mounting(IMAGE, false)}});
+    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"}, "spec": spec});
+    cluster.apply(&format!("---\n{CLAIM}\n---\n{set}"));
+    let mut rows = 0;
+    let mut add_row = |cluster: &Cluster| {
+        rows += 1;
+        let sql = format!(
+            "create table if not exists t (n int unique); insert into t values ({rows}) on conflict do nothing; select count(*) from t"
+        );
+        let counted = eventually("the database answers", || {
+            let ran = cluster.run(&["exec", "db-0", "--", "psql", "-h", "127.0.0.1", "-qAtc", &sql]);
+            if ran.code == Some(0) { Ok(ran.stdout) } else { Err(ran.stderr) }
+        });
+        assert_eq!(counted.trim(), rows.to_string());
+    };
+    add_row(&cluster);
+    for signal in ["KILL", "INT"] {
+        cluster.signal(signal);
+        cluster.start(&arguments);
+        add_row(&cluster);
+    }
+
+    cluster.kubectl("create pdb db --selector=app=db --max-unavailable=1");
+    let budget = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/db";
+    cluster.wait("the budget allows the drain", budget, |budget| budget["status"]["disruptionsAllowed"] == 1);
+    cluster.kubectl(&format!("drain {}", docker.node));
+    until_event(&cluster, "which is cordoned");
+    cluster.kubectl(&format!("uncordon {}", docker.node));
+    add_row(&cluster);
+
+    let (mut restored, backup) = (Cluster::elsewhere(), cluster.path("a.backup"));
+    cluster.coracle(&["snapshot", "save", backup.to_str().unwrap()]).ok();
+    cluster.signal("INT");
+    cluster
+        .coracle(&[
+            "snapshot",
+            "restore",
+            backup.to_str().unwrap(),
+            "--data-dir",
+            restored.data_dir().to_str().unwrap(),
+        ])
+        .ok();
+    let listen = format!("{}:0", restored.ip());
+    restored.start(&[&arguments[..], &["--listen", &listen]].concat());
+    add_row(&restored);
+}
