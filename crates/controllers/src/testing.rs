@@ -22,6 +22,7 @@ const KINDS: [(&str, GroupResource, Gvk); 19] = [
     ("deployment", r::DEPLOYMENTS, r::DEPLOYMENT),
     ("endpoints", r::ENDPOINTS, r::ENDPOINTS_KIND),
     ("slice", r::ENDPOINT_SLICES, r::ENDPOINT_SLICE),
+    ("hpa", r::HORIZONTAL_POD_AUTOSCALERS, r::HORIZONTAL_POD_AUTOSCALER),
     ("job", r::JOBS, r::JOB),
     ("cronjob", r::CRON_JOBS, r::CRON_JOB),
     ("ds", r::DAEMON_SETS, r::DAEMON_SET),
@@ -275,7 +276,7 @@ impl World {
                 }
                 self.delete(key, *propagation)?;
             }
-            Action::Bind { .. } | Action::Event(_) => {}
+            Action::Bind { .. } | Action::Get { .. } | Action::Event(_) => {}
         }
         Ok(())
     }
@@ -358,6 +359,7 @@ pub(crate) fn describe(action: &Action) -> String {
         }
         Action::Patch { .. } => format!("patch {name}"),
         Action::Delete { .. } => format!("delete {name}"),
+        Action::Get { path, .. } => format!("get {path}"),
         Action::Bind { node, .. } => format!("bind {name} {node}"),
         Action::Event(event) => format!("event {name} {} {} {}", event.event_type, event.reason, event.message),
     }

@@ -147,7 +147,7 @@ pub(super) fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &m
     }
 }
 
-fn percent(value: &Value) -> Option<u64> {
+pub(super) fn percent(value: &Value) -> Option<u64> {
     let digits = value.as_str()?.strip_suffix('%')?;
     if digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
 }
