@@ -36,7 +36,7 @@ pub(crate) fn is_stream(name: &str) -> bool {
 fn is_absent(resource: &Resource, name: &str) -> bool {
     match &*resource.group_resource.resource {
         _ if resource.type_id.is_custom() => false,
-        "pods" => name == "resize",
+
         "nodes" => name == "proxy",
         _ => false,
     }
@@ -46,9 +46,11 @@ fn is_absent(resource: &Resource, name: &str) -> bool {
 pub(crate) fn run(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
     let subresource = context.path.subresource.as_str();
     match (subresource, verb) {
-        ("status" | "ephemeralcontainers" | "approval", Verb::Get) => get::get(context),
-        ("status" | "finalize" | "ephemeralcontainers" | "approval", Verb::Update) => update::update(context),
-        ("status" | "ephemeralcontainers" | "approval", Verb::Patch) => patch::patch(context),
+        ("status" | "ephemeralcontainers" | "resize" | "approval", Verb::Get) => get::get(context),
+        ("status" | "finalize" | "ephemeralcontainers" | "resize" | "approval", Verb::Update) => {
+            update::update(context)
+        }
+        ("status" | "ephemeralcontainers" | "resize" | "approval", Verb::Patch) => patch::patch(context),
         ("scale", Verb::Get) => scale::get(context),
         ("scale", Verb::Update) => scale::update(context),
         ("scale", Verb::Patch) => scale::patch(context),

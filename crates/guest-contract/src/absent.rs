@@ -18,6 +18,7 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
             RuntimeEvent::ContainerStarted { id, result: Err(ContainerError::Run(missing())) }
         }
         RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => absent_exit(id),
+        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized { id, result: Err(missing()) },
         RuntimeCommand::RemoveContainer(id) => RuntimeEvent::ContainerRemoved { id },
         RuntimeCommand::CreateSandbox(_)
         | RuntimeCommand::RemoveSandbox(_)

@@ -16,6 +16,6 @@ mod program;
 mod surroundings;
 
 pub use absent::{absent, absent_exit};
-pub use memory::{Held, InstanceMemory, MemoryAccount, MemoryExceeded, NodeMemory};
+pub use memory::{Held, InstanceMemory, MemoryAccount, MemoryExceeded, NodeMemory, PodMemory};
 pub use program::{has_start, is_component, not_wasm};
 pub use surroundings::{arguments, environment, name_terminal};

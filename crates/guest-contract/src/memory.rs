@@ -1,12 +1,15 @@
-//! The memory of guests: a sum for each container's instances, and one for all containers of the node.
+//! The memory of guests: a sum for each container's instances, one for each pod, and one for the node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coracle_node::runtime::{Limits, check_memory_limit};
 use wasmtime::ResourceLimiter;
 
 /// The size of a table element in bytes.
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
+/// Stands for no limit, so that a limit fits into an atomic.
+const UNLIMITED: u64 = u64::MAX;
 
 /// The memory that all guests of a node hold, and its limit.
 #[derive(Debug)]
@@ -22,11 +25,25 @@ impl NodeMemory {
     }
 }
 
+/// The memory that the containers of one pod hold, and its limit. The default has no limit.
+#[derive(Debug)]
+pub struct PodMemory {
+    limit: AtomicU64,
+    used: AtomicU64,
+}
+
+impl Default for PodMemory {
+    fn default() -> Self {
+        Self { limit: AtomicU64::new(UNLIMITED), used: AtomicU64::new(0) }
+    }
+}
+
 /// The memory that the instances of one container hold, and its limit.
 #[derive(Debug)]
 pub struct MemoryAccount {
-    limit: Option<u64>,
+    limit: AtomicU64,
     used: AtomicU64,
+    pod: Arc<PodMemory>,
     node: Arc<NodeMemory>,
 }
 
@@ -37,6 +54,12 @@ pub enum MemoryExceeded {
     #[error("memory limit of {limit} bytes exceeded")]
     Container {
         /// The container's limit in bytes.
+        limit: u64,
+    },
+    /// The limit that the containers of the pod share.
+    #[error("the pod's memory limit of {limit} bytes exceeded")]
+    Pod {
+        /// The pod's limit in bytes.
         limit: u64,
     },
     /// The limit of all guests of the node.
@@ -56,12 +79,33 @@ fn reserve(used: &AtomicU64, limit: u64, bytes: u64) -> bool {
 impl MemoryAccount {
     /// No memory in use, and at most `limit` bytes. `None`: only the node's limit holds.
     pub fn new(limit: Option<u64>, node: Arc<NodeMemory>) -> Self {
-        Self { limit, used: AtomicU64::new(0), node }
+        Self { limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)), used: AtomicU64::new(0), pod: Arc::default(), node }
+    }
+
+    /// The account of a new container of a pod. The pod takes the shared limit, unless its other containers hold more.
+    pub fn in_pod(limits: &Limits, pod: Arc<PodMemory>, node: Arc<NodeMemory>) -> Self {
+        let account = Self { pod, ..Self::new(limits.memory, node) };
+        // The resize of those other containers reports the refusal, and tries again.
+        let _ = account.resize(limits);
+        account
+    }
+
+    /// Changes the container's limit and its pod's.
+    ///
+    /// # Errors
+    ///
+    /// When one of them is below its use. Neither changes then.
+    pub fn resize(&self, limits: &Limits) -> Result<(), String> {
+        check_memory_limit("container", limits.memory, self.used())?;
+        check_memory_limit("pod", limits.shared.memory, self.pod.used.load(Ordering::Relaxed))?;
+        self.limit.store(limits.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
+        self.pod.limit.store(limits.shared.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
+        Ok(())
     }
 
     /// The limit in bytes.
     pub fn limit(&self) -> Option<u64> {
-        self.limit
+        Some(self.limit.load(Ordering::Relaxed)).filter(|limit| *limit != UNLIMITED)
     }
 
     /// The bytes in use.
@@ -70,11 +114,17 @@ impl MemoryAccount {
     }
 
     fn grow(&self, bytes: u64) -> Result<(), MemoryExceeded> {
-        let limit = self.limit.unwrap_or(u64::MAX);
+        let limit = self.limit.load(Ordering::Relaxed);
         if !reserve(&self.used, limit, bytes) {
             return Err(MemoryExceeded::Container { limit });
         }
+        let limit = self.pod.limit.load(Ordering::Relaxed);
+        if !reserve(&self.pod.used, limit, bytes) {
+            self.used.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(MemoryExceeded::Pod { limit });
+        }
         if !reserve(&self.node.used, self.node.limit, bytes) {
+            self.pod.used.fetch_sub(bytes, Ordering::Relaxed);
             self.used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(MemoryExceeded::Node { limit: self.node.limit });
         }
@@ -94,6 +144,7 @@ impl MemoryAccount {
 
     fn shrink(&self, bytes: u64) {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
+        self.pod.used.fetch_sub(bytes, Ordering::Relaxed);
         self.node.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
@@ -188,6 +239,23 @@ mod tests {
         assert!(second.grow(60).unwrap());
         second.undo();
         assert_eq!(node.used.load(Ordering::Relaxed), 40);
+    }
+
+    #[test]
+    fn containers_share_the_limit_of_their_pod_which_may_change_down_to_its_use() {
+        let shared = |bytes| {
+            let mut limits = Limits::default();
+            limits.shared.memory = Some(bytes);
+            limits
+        };
+        let (pod, node) = (Arc::default(), Arc::new(NodeMemory::new(1_000)));
+        let [first, second] =
+            [(); 2].map(|()| MemoryAccount::in_pod(&shared(100), Arc::clone(&pod), Arc::clone(&node)));
+        first.grow(80).unwrap();
+        assert_eq!(second.grow(30), Err(MemoryExceeded::Pod { limit: 100 }));
+        assert!(second.resize(&shared(79)).unwrap_err().contains("below current usage (80)"));
+        first.resize(&shared(110)).unwrap();
+        assert_eq!(second.grow(30), Ok(()));
     }
 
     #[test]

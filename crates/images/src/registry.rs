@@ -8,6 +8,7 @@ mod fetch;
 mod layer;
 mod push;
 mod token;
+mod unpack;
 mod visitor;
 mod zstd;
 

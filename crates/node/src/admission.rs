@@ -7,14 +7,17 @@
 use std::collections::BTreeMap;
 
 use coracle_api::selector::{Operator, Requirement};
-use coracle_api::{Quantity, Uid};
+use coracle_api::{Uid, pod};
 use serde_json::Value;
 
-use crate::NodeConfig;
 use crate::pod_spec::PodView;
+use crate::{NodeConfig, size};
 
 /// Resources of this domain are settings of a pod's runtime, not something a node runs out of.
 const OWN_DOMAIN: &str = "coracle.dev/";
+
+/// The reason of a resize that even an empty node could not give.
+pub(crate) const INFEASIBLE: &str = "Infeasible";
 
 /// Why a pod is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,10 +36,12 @@ type Amounts = BTreeMap<String, i64>;
 pub(crate) struct Ledger {
     pods: BTreeMap<Uid, Amounts>,
     used: Amounts,
+    /// Whether a pod gave room back since the agent last tried the deferred resizes.
+    pub(crate) has_freed: bool,
 }
 
 impl Ledger {
-    /// Notes a pod that takes up room; what it asks for cannot change.
+    /// Notes a pod that takes up room. Only [`Self::resize`] changes its amounts.
     pub(crate) fn add(&mut self, pod: &PodView) {
         if !self.pods.contains_key(&pod.uid) {
             let own = requests(&pod.value["spec"]);
@@ -47,7 +52,27 @@ impl Ledger {
 
     /// A pod takes up none any more.
     pub(crate) fn remove(&mut self, uid: &Uid) {
-        combine(&mut self.used, self.pods.remove(uid).unwrap_or_default(), i64::saturating_sub);
+        if let Some(own) = self.pods.remove(uid) {
+            combine(&mut self.used, own, i64::saturating_sub);
+            self.has_freed = true;
+        }
+    }
+
+    /// Gives a pod the room of its new size. The error is the reason and the message of `PodResizePending`.
+    pub(crate) fn resize(&mut self, wanted: &PodView, config: &NodeConfig) -> Result<(), Rejection> {
+        let requests = requests(&wanted.value["spec"]);
+        for resource in pod::RESIZABLE {
+            let of = |amounts: &Amounts| amounts.get(resource).copied().unwrap_or_default();
+            let (requested, held) = (of(&requests), self.pods.get(&wanted.uid).map_or(0, of));
+            let (used, capacity) = (of(&self.used).saturating_sub(held), capacity(config, resource));
+            if requested > held && requested > capacity.saturating_sub(used) {
+                let reason = if requested > capacity { INFEASIBLE } else { "Deferred" };
+                return Err(Rejection { reason, ..insufficient(resource, requested, used, capacity) });
+            }
+        }
+        self.remove(&wanted.uid);
+        self.add(wanted);
+        Ok(())
     }
 }
 
@@ -114,28 +139,15 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
     Rejection { reason, message }
 }
 
-/// What a pod asks for: its containers together, or the most that its init containers need at once; `spec.resources` instead
-/// where it says so; and its overhead.
+/// The room that a pod takes.
 fn requests(spec: &Value) -> Amounts {
-    let (mut sum, mut sidecars, mut peak) = (Amounts::new(), Amounts::new(), Amounts::new());
-    for container in items(&spec["containers"]) {
-        combine(&mut sum, amounts(&container["resources"]["requests"]), i64::saturating_add);
-    }
-    for container in items(&spec["initContainers"]) {
-        let own = amounts(&container["resources"]["requests"]);
-        // The sum covers the sidecars' other resources. Going over them for each container would be quadratic.
-        let mut at_once: Amounts = own.keys().filter_map(|name| Some((name.clone(), *sidecars.get(name)?))).collect();
-        combine(&mut at_once, own.clone(), i64::saturating_add);
-        combine(&mut peak, at_once, i64::max);
-        if container["restartPolicy"] == "Always" {
-            combine(&mut sidecars, own, i64::saturating_add);
-        }
-    }
-    combine(&mut sum, sidecars, i64::saturating_add);
-    combine(&mut sum, peak, i64::max);
-    sum.extend(amounts(&spec["resources"]["requests"]));
-    combine(&mut sum, amounts(&spec["overhead"]), i64::saturating_add);
-    sum
+    let counted = pod::requests(spec).into_iter().filter(|(name, _)| !name.starts_with(OWN_DOMAIN));
+    counted
+        .map(|(name, amount)| {
+            let number = size::count(&name, amount);
+            (name, number)
+        })
+        .collect()
 }
 
 fn combine(into: &mut Amounts, other: Amounts, with: impl Fn(i64, i64) -> i64) {
@@ -143,17 +155,6 @@ fn combine(into: &mut Amounts, other: Amounts, with: impl Fn(i64, i64) -> i64) {
         let own = into.entry(resource).or_default();
         *own = with(*own, amount);
     }
-}
-
-/// Reads a `ResourceList`; what is no quantity counts as nothing.
-fn amounts(list: &Value) -> Amounts {
-    let named = list.as_object().into_iter().flatten().filter(|(name, _)| !name.starts_with(OWN_DOMAIN));
-    let amount = |(name, value): (&String, &Value)| {
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let quantity: Quantity = text.parse().unwrap_or_default();
-        (name.clone(), if name == "cpu" { quantity.millis() } else { quantity.units() })
-    };
-    named.map(amount).collect()
 }
 
 /// Whether `nodeSelector` and the required node affinity mean this node.

@@ -4,6 +4,7 @@
 
 mod image;
 mod lifecycle;
+mod resize;
 mod restore;
 
 pub(crate) use restore::{from_status, runtime_of_container};
@@ -19,7 +20,7 @@ use crate::context::Context;
 use crate::downward::Downward;
 use crate::env::Environment;
 use crate::feature;
-use crate::pod_spec::{PodView, Role, limits};
+use crate::pod_spec::{PodView, Role};
 use crate::probe::{ProbeKind, Prober, Verdict};
 use crate::reasons;
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
@@ -79,6 +80,8 @@ pub(crate) enum StopReason {
     Changed,
     /// Its `postStart` hook failed: its policy decides.
     HookFailed,
+    /// Another container's rule restarts the whole pod.
+    PodRestarts,
 }
 
 /// A stop on its way.
@@ -147,6 +150,9 @@ pub(crate) struct Container {
     /// Its program said that it is not ready.
     says_unready: bool,
     restart_rules: RestartRules,
+    /// Its exit matched a rule `RestartAllContainers`, and the pod worker has not acted yet.
+    pub(crate) restarts_all: bool,
+    resizing: Option<Box<resize::Resizing>>,
     finished: Instant,
     began: Instant,
     /// How long it had run at `began`: an agent takes over containers that began before it.
@@ -192,6 +198,8 @@ impl Container {
             listens: false,
             says_unready: false,
             restart_rules: RestartRules::of(own, policy),
+            restarts_all: false,
+            resizing: None,
             finished: Instant::ZERO,
             began: Instant::ZERO,
             ran_before: Duration::ZERO,
@@ -274,7 +282,8 @@ impl Container {
         });
         let hook = self.post_start.and_then(|hook| hook.until);
         let probes = self.probers.iter().filter_map(Prober::next).min();
-        [step, stop, hook, probes, self.ready_at].into_iter().flatten().min()
+        let resize = self.resizing.as_ref().and_then(|resizing| resizing.retry).filter(|_| !self.is_stopping());
+        [step, stop, hook, probes, resize, self.ready_at].into_iter().flatten().min()
     }
 
     /// Goes on as far as time lets it. `address` is the pod's.
@@ -366,7 +375,7 @@ impl Container {
             working_dir: self.spec.working_dir.clone().filter(|dir| !dir.is_empty()),
             mounts,
             ports: ports.filter_map(|port| u16::try_from(port.container_port).ok()).collect(),
-            limits: limits(pod, &self.spec, &shared.config),
+            limits: self.allocated(pod).limits(pod, &shared.config),
             security,
             terminal: Terminal {
                 stdin: self.spec.stdin == Some(true),
@@ -414,6 +423,7 @@ impl Container {
                 context.command(RuntimeCommand::StartContainer(id.clone()));
             }
             Err(ContainerError::Create(message)) => {
+                self.resizing = None;
                 self.waiting = Some((reasons::CREATE_CONTAINER_ERROR, message));
                 self.fail_event(pod, context);
                 self.step = Step::CreateBackOff { until: context.now.mono + self.create_backoff.next_wait() };
@@ -513,13 +523,22 @@ impl Container {
         self.listens = false;
         self.says_unready = false;
         self.post_start = None;
+        self.resizing = None;
         self.probers.iter_mut().for_each(Prober::end);
         let code = self.terminated.as_ref().map_or(0, |end| end.exit_code);
         let restarts = match stopped {
-            Some(StopReason::PodEnds) => false,
+            Some(StopReason::PodEnds | StopReason::PodRestarts) => false,
             Some(StopReason::Changed) => true,
+            _ if self.restart_rules.restarts_all(code) => {
+                self.restarts_all = true;
+                false
+            }
             stopped => self.restart_rules.restarts(code, stopped == Some(StopReason::Unhealthy)),
         };
+        if restarts && !self.restart_rules.restarts(code, false) {
+            // The API server would take the state `terminated` for final, and refuse every later status.
+            self.waiting = Some((reasons::CONTAINER_CREATING, "The container starts again".into()));
+        }
         if !restarts {
             self.waiting = None;
             self.step = Step::Ended;

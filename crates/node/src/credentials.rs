@@ -164,7 +164,7 @@ pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
 }
 
 /// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.
-fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
+pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
     let (mut logins, mut missing): (Vec<Login>, Vec<String>) = Default::default();
     for name in pull_secrets(pod) {
         let mut keyring = Keyring::default();

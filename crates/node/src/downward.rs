@@ -44,7 +44,7 @@ impl Downward<'_> {
     }
 
     /// The value of a `resourceFieldRef`; `own` is the container that it stands in, if it stands in one.
-    /// Where a container has no limit, the node's allocatable amount stands for it.
+    /// Where a container has no limit, its pod's limit or the node's allocatable amount stands for it.
     pub(crate) fn resource(&self, field: &ResourceFieldSelector, own: Option<&Container>) -> Result<String, String> {
         let named = field.container_name.as_deref().filter(|name| !name.is_empty());
         let container = match (named, own) {
@@ -68,7 +68,8 @@ impl Downward<'_> {
             ("limits", "memory") => Quantity::from_units(capacity.memory as i64),
             _ => Quantity::ZERO,
         };
-        let value = amount(container, list, resource).unwrap_or(fallback);
+        let of_pod = coracle_api::pod::quantity(&self.pod.value["spec"]["resources"][list][resource]);
+        let value = amount(container, list, resource).or(of_pod.filter(|_| list == "limits")).unwrap_or(fallback);
         let (value, divisor) =
             if resource == "cpu" { (value.millis(), divisor.millis()) } else { (value.units(), divisor.units()) };
         let divisor = divisor.max(1);

@@ -14,7 +14,8 @@ use coracle_base::Now;
 
 use crate::runtime::{
     ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit, ImageError, ImageInfo, Login,
-    ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage,
+    ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage, VolumeSource,
+    check_memory_limit,
 };
 
 use pretence::Load;
@@ -212,14 +213,20 @@ impl FakeRuntime {
                 self.containers.retain(|id, _| id.pod != *pod);
                 at_once(RuntimeEvent::SandboxRemoved { pod: pod.clone() })
             }
-            RuntimeCommand::WriteVolume { pod, volume, .. } => {
-                at_once(RuntimeEvent::VolumeWritten { pod: pod.clone(), volume: volume.clone(), result: Ok(()) })
+            RuntimeCommand::WriteVolume { pod, volume, source } => {
+                let result = self.write_volume(source);
+                at_once(RuntimeEvent::VolumeWritten { pod: pod.clone(), volume: volume.clone(), result })
             }
             RuntimeCommand::CreateContainer(spec) => {
                 let result = self.create(spec, now).map(|()| None);
                 at_once(RuntimeEvent::ContainerCreated { id: spec.id.clone(), result })
             }
             RuntimeCommand::StartContainer(id) => self.start(id, now),
+            RuntimeCommand::ResizeContainer(id, limits) => {
+                let used = self.containers.get(id).and_then(|container| container.usage(now)).unwrap_or_default();
+                let result = check_memory_limit("container", limits.memory, used.memory_bytes);
+                at_once(RuntimeEvent::ContainerResized { id: id.clone(), result })
+            }
             RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) if self.end_of(id).is_some() => {
                 let exit = self.end_of(id).cloned();
                 exit.map_or_else(Vec::new, |exit| at_once(RuntimeEvent::ContainerExited { id: id.clone(), exit }))
@@ -246,6 +253,12 @@ impl FakeRuntime {
                 at_once(RuntimeEvent::Stats(self.containers.iter().filter_map(usage).collect()))
             }
         }
+    }
+
+    fn write_volume(&self, source: &VolumeSource) -> Result<(), String> {
+        let VolumeSource::Image { reference, .. } = source else { return Ok(()) };
+        let error = self.scripts.get(reference).and_then(|script| script.pull.clone());
+        error.map_or(Ok(()), |error| Err(error.sentence(reference)))
     }
 
     /// How a container has ended.

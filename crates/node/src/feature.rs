@@ -25,13 +25,13 @@
 //! | `dnsPolicy: None`, `dnsConfig` | refused: [`RuntimeFeature::Resolver`]; with `Default` the cluster's names are found as well |
 //! | `hostname`, `hostnameOverride`, `subdomain`, `setHostnameAsFQDN`, `hostAliases` | honoured: in the sandbox, and where the node's driver finds names |
 //! | `lifecycle.stopSignal` | `SIGTERM` holds, others are refused: [`RuntimeFeature::StopSignals`] |
-//! | `restartPolicy` and `restartPolicyRules` of a container | honoured, but the action `RestartAllContainers` is refused everywhere |
-//! | `resources` of the pod | `requests` count at admission, `limits` are refused: [`RuntimeFeature::PodLimits`] |
+//! | `restartPolicy` and `restartPolicyRules` of a container | honoured |
+//! | `resources` of the pod | honoured: [`crate::runtime::SharedLimits`] |
 //! | `resourceClaims` | refused: [`RuntimeFeature::ResourceClaims`] |
 //! | `runtimeClassName` | honoured: a handler that the node does not have keeps the sandbox from being made |
 //! | `imagePullSecrets` | honoured: an image is asked for as these users, in order |
 //! | `ephemeralContainers` | honoured; `targetContainerName` names a container whose processes are seen where all of the pod's are |
-//! | resizing in place | refused by the API server before it gets here |
+//! | resizing in place | honoured |
 //!
 //! This is policy: a runtime only says what it has.
 
@@ -65,8 +65,6 @@ pub enum RuntimeFeature {
     Resolver,
     /// Signals to stop with other than SIGTERM.
     StopSignals,
-    /// Limits that the containers of a pod share.
-    PodLimits,
     /// Dynamically allocated devices.
     ResourceClaims,
     /// Windows containers.
@@ -97,7 +95,7 @@ impl RuntimeFeature {
     /// All of them, for a runtime that only pretends to run.
     pub fn all() -> BTreeSet<Self> {
         use RuntimeFeature::{
-            BlockDevices, HostNamespaces, HostPaths, HostPorts, Input, PodLimits, Privileges, Resolver, ResourceClaims,
+            BlockDevices, HostNamespaces, HostPaths, HostPorts, Input, Privileges, Resolver, ResourceClaims,
             SecurityProfiles, SharedProcesses, StopSignals, Terminal, Windows,
         };
         BTreeSet::from([
@@ -112,7 +110,6 @@ impl RuntimeFeature {
             HostPorts,
             Resolver,
             StopSignals,
-            PodLimits,
             ResourceClaims,
             Windows,
         ])
@@ -125,8 +122,8 @@ struct Rule {
     path: &'static str,
     /// Whether a value of it asks for more than every runtime gives.
     asks: fn(&Value) -> bool,
-    /// What a runtime needs for it; `None`: nothing helps.
-    needs: Option<RuntimeFeature>,
+    /// What a runtime needs for it.
+    needs: RuntimeFeature,
     /// Why a node without it refuses.
     why: &'static str,
 }
@@ -155,7 +152,6 @@ const POD_RULES: &[Rule] = &[
     rule("dnsConfig.nameservers", is_given, RuntimeFeature::Resolver, NO_RESOLVER),
     rule("dnsConfig.searches", is_given, RuntimeFeature::Resolver, NO_RESOLVER),
     rule("dnsConfig.options", is_given, RuntimeFeature::Resolver, NO_RESOLVER),
-    rule("resources.limits", is_given, RuntimeFeature::PodLimits, "it limits each container by itself"),
     rule("resourceClaims", is_given, RuntimeFeature::ResourceClaims, "it has no devices to allocate"),
 ];
 
@@ -176,16 +172,10 @@ const CONTAINER_RULES: &[Rule] = &[
     rule("ports[].hostPort", is_number, RuntimeFeature::HostPorts, "it opens no ports of the node for a pod"),
     rule("volumeMounts[].mountPropagation", is_propagation, RuntimeFeature::HostNamespaces, NO_HOST),
     rule("lifecycle.stopSignal", is_other_signal, RuntimeFeature::StopSignals, "its containers take no signals"),
-    Rule {
-        path: "restartPolicyRules[].action",
-        asks: |value| value == "RestartAllContainers",
-        needs: None,
-        why: "containers start again one by one",
-    },
 ];
 
 const fn rule(path: &'static str, asks: fn(&Value) -> bool, needs: RuntimeFeature, why: &'static str) -> Rule {
-    Rule { path, asks, needs: Some(needs), why }
+    Rule { path, asks, needs, why }
 }
 
 /// Why a container of a pod cannot be made by a runtime with these features: the message of `CreateContainerConfigError`.
@@ -208,7 +198,7 @@ pub(crate) fn check(
 }
 
 fn refusal(value: &Value, rules: &[Rule], at: &str, features: &BTreeSet<RuntimeFeature>) -> Result<(), String> {
-    for rule in rules.iter().filter(|rule| rule.needs.is_none_or(|feature| !features.contains(&feature))) {
+    for rule in rules.iter().filter(|rule| !features.contains(&rule.needs)) {
         if let Some(path) = find(value, rule.path, rule.asks) {
             return Err(format!("{at}.{path} is not supported by this node: {}", rule.why));
         }
@@ -329,11 +319,5 @@ mod tests {
     fn another_containers_fields_do_not_refuse_this_one() {
         let spec = json!({"containers": [{"name": "c"}, {"name": "other", "tty": true}]});
         assert_eq!(check(&spec, "containers", "c", &BTreeSet::new()), Ok(()));
-    }
-
-    #[test]
-    fn restarting_all_containers_is_refused_whatever_the_runtime() {
-        let spec = json!({"containers": [{"name": "c", "restartPolicyRules": [{"action": "RestartAllContainers"}]}]});
-        assert!(check(&spec, "containers", "c", &RuntimeFeature::all()).is_err());
     }
 }

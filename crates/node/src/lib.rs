@@ -33,6 +33,7 @@ mod reasons;
 mod resolver;
 mod restart;
 mod security;
+mod size;
 mod status;
 mod storage;
 mod volume;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_api::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::resources::NODES;
 use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo};
 use coracle_base::{Backoff, Instant, Timestamp};
@@ -350,6 +351,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     json!({
         "capacity": capacity,
         "allocatable": capacity,
+        "declaredFeatures": [FEATURE_RESIZE_POD, FEATURE_RESIZE_INIT, FEATURE_RESTART_ALL],
         "conditions": conditions,
         "addresses": [
             {"type": "InternalIP", "address": config.address.to_string()},

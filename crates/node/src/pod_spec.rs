@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::pod::{self, CONTAINER_LISTS};
 use coracle_api::resources::PODS;
 use coracle_api::{Metadata, ObjectKey, Quantity, Revision, Uid};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
@@ -11,8 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;
-use crate::runtime::{Limits, PodMetadata};
-use crate::{NodeConfig, security};
+use crate::runtime::PodMetadata;
 
 /// `terminationGracePeriodSeconds` where a pod names none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -63,6 +63,7 @@ impl PodView {
         let key = ObjectKey::new(PODS, text("namespace"), text("name"));
         let uid = metadata.uid.clone()?;
         let same = known.filter(|known| known.uid == uid && known.metadata.generation == metadata.generation);
+        let same = same.filter(|known| known.is_sized_as(&value));
         let (spec, ephemeral) = if let Some(known) = same.filter(|_| metadata.generation > 0) {
             (Arc::clone(&known.spec), Arc::clone(&known.ephemeral))
         } else {
@@ -73,6 +74,26 @@ impl PodView {
         };
         let revision = Revision::parse(text("resourceVersion")).unwrap_or_default();
         Some(Self { key, uid, metadata, spec, ephemeral, revision, value })
+    }
+
+    /// Whether another state of this pod has the same resources.
+    pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
+        let (own, other) = (&self.value["spec"], &other["spec"]);
+        let mut pairs = pod::containers(own).zip(pod::containers(other)).chain([(own, other)]);
+        pairs.all(|(own, other)| own["resources"] == other["resources"])
+    }
+
+    /// This pod with the resources of another state of it.
+    pub(crate) fn sized_as(&self, other: &Value) -> Option<Self> {
+        let mut value = Value::clone(&self.value);
+        let (own, other) = (&mut value["spec"], &other["spec"]);
+        own["resources"] = other["resources"].clone();
+        for (list, _) in CONTAINER_LISTS {
+            for (index, own) in own.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
+                own["resources"] = other[list][index]["resources"].clone();
+            }
+        }
+        Self::new(Arc::new(value), None)
     }
 
     pub(crate) fn namespace(&self) -> &str {
@@ -222,24 +243,4 @@ pub(crate) fn amount(container: &Container, list: &str, resource: &str) -> Optio
     let resources = container.resources.as_ref()?;
     let map = if list == "limits" { resources.limits.as_ref() } else { resources.requests.as_ref() };
     map?.get(resource)?.0.parse().ok()
-}
-
-/// What a container of a pod may use.
-pub(crate) fn limits(pod: &PodView, container: &Container, config: &NodeConfig) -> Limits {
-    let number = |amount: Option<Quantity>| amount.and_then(|amount| u64::try_from(amount.units()).ok());
-    let millis = |amount: Option<Quantity>| amount.and_then(|amount| u64::try_from(amount.millis()).ok());
-    let cpu_millis = millis(amount(container, "limits", "cpu"));
-    Limits {
-        memory: number(amount(container, "limits", "memory")),
-        cpu_millis,
-        cpu_weight: millis(amount(container, "requests", "cpu")).or(cpu_millis).unwrap_or(0),
-        fuel: number(amount(container, "limits", "coracle.dev/fuel")),
-        fuel_per_second: number(amount(container, "limits", "coracle.dev/fuel-per-second")),
-        oom_score_adjust: security::oom_score_adjust(
-            pod,
-            number(amount(container, "requests", "memory")).unwrap_or(0),
-            config.capacity.memory,
-        ),
-        processes: config.processes_max,
-    }
 }

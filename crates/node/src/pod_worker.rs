@@ -3,6 +3,8 @@
 //! It is told what happened and then advanced; advancing does all that can be done, so a lost or repeated wake-up changes nothing.
 
 mod report;
+mod resize;
+mod restart_all;
 mod setup;
 pub(crate) mod tokens;
 
@@ -26,6 +28,8 @@ use crate::runtime::{
 use crate::{ContainerCheckpoint, EventType, PodCheckpoint, storage, volume};
 
 use report::Report;
+use resize::Resize;
+use restart_all::RestartAll;
 use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 
@@ -65,7 +69,10 @@ pub(crate) struct Verdict {
 /// One pod.
 #[derive(Debug)]
 pub(crate) struct PodWorker {
+    /// The pod, with the resources that the node has allocated.
     pod: Arc<PodView>,
+    resize: Resize,
+    restart: RestartAll,
     step: Step,
     /// What makes its sandbox, once that is decided.
     runtime: Option<RuntimeKind>,
@@ -100,6 +107,11 @@ impl PodWorker {
         existing: &BTreeMap<ContainerId, ExistingContainer>,
         context: &mut Context<'_>,
     ) -> Self {
+        let mut resize = Resize::default();
+        let pod = match &kept {
+            Some(kept) => resize.hold_back(pod, &kept.pod),
+            None => pod,
+        };
         let status = &pod.value["status"];
         let started_at = kept.as_ref().map(|kept| kept.started_at).or_else(|| {
             let text = status["startTime"].as_str()?;
@@ -109,6 +121,8 @@ impl PodWorker {
         let containers =
             pod.containers().map(|(role, spec)| Container::new(role, spec, &pod, crash_loop_max)).collect();
         let mut worker = Self {
+            resize,
+            restart: RestartAll::new(crash_loop_max),
             step: Step::Preparing,
             runtime: None,
             only: None,
@@ -204,8 +218,10 @@ impl PodWorker {
             }
             container.restore(newest, found, &pod, context);
         }
+        self.restart.has_happened = self.containers.iter().any(Container::was_reset);
         if self.containers.iter().any(Container::is_alive) {
-            self.initialized = self.containers.iter().any(|c| c.role == Role::Main && c.instance.is_some());
+            self.initialized =
+                self.containers.iter().any(|c| c.role == Role::Main && c.instance.is_some() && !c.was_reset());
         } else if self.containers.iter().any(|c| c.role == Role::Main && c.step != ContainerStep::Ended) {
             self.containers.iter_mut().for_each(Container::run_again);
         } else {
@@ -263,13 +279,15 @@ impl PodWorker {
             _ => None,
         };
         let active = self.active_deadline().map(|deadline| now.mono + deadline.saturating_since(now.wall));
-        let setup = [active, self.setup_wakeup()].into_iter().flatten().min().filter(|_| begins);
+        let restart = self.restart.until.filter(|until| *until > now.mono);
+        let setup = [active, restart, self.setup_wakeup()].into_iter().flatten().min().filter(|_| begins);
         let report = self.report.next_wakeup().filter(|_| !self.gone);
         [containers, stopping, setup, report].into_iter().flatten().min()
     }
 
     /// The pod changed in the API.
     pub(crate) fn update(&mut self, pod: Arc<PodView>, context: &mut Context<'_>) {
+        let pod = self.resize.hold_back(pod, &self.pod.value);
         let before = std::mem::replace(&mut self.pod, Arc::clone(&pod));
         self.objects_changed |= volume::shows_pod(&pod) && !pod.is_told_as(&before);
         self.report.compare(pod.revision, &pod.value["status"]);
@@ -337,6 +355,9 @@ impl PodWorker {
             self.request_tokens(context);
             self.refresh_volumes(context);
         }
+        if self.advance_restart(context) {
+            return;
+        }
         if std::mem::take(&mut self.objects_changed) {
             self.refresh_volumes(context);
             for container in &mut self.containers {
@@ -357,6 +378,7 @@ impl PodWorker {
                 may_begin &= container.lets_next_begin();
             }
         }
+        self.finish_resize(context);
         let init_failed = !self.initialized && self.containers.iter().any(|c| c.role == Role::Init && c.has_failed());
         let mains_over = self.mains().all(|container| container.step == ContainerStep::Ended);
         if init_failed || mains_over {

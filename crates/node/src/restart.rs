@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use coracle_api::pod::{RestartAction, restart_action};
 use coracle_base::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -119,26 +120,24 @@ impl RestartPolicy {
 #[derive(Clone, Debug)]
 pub(crate) struct RestartRules {
     policy: RestartPolicy,
-    /// Exit codes on which it starts again whatever the policy says, each with whether these are all others instead.
-    rules: Vec<(bool, Vec<i64>)>,
+    /// `restartPolicyRules`.
+    rules: Value,
 }
 
 impl RestartRules {
     /// The rules of a container (as JSON) whose policy is `policy` where it has none of its own.
     pub(crate) fn of(container: &Value, policy: RestartPolicy) -> Self {
-        let items = |value: &'_ Value| value.as_array().cloned().unwrap_or_default();
-        let rules = items(&container["restartPolicyRules"]).into_iter().filter(|rule| rule["action"] == "Restart");
-        let rules = rules.map(|rule| {
-            let codes = &rule["exitCodes"];
-            (codes["operator"] == "NotIn", items(&codes["values"]).iter().filter_map(Value::as_i64).collect())
-        });
-        Self { policy, rules: rules.collect() }
+        Self { policy, rules: container["restartPolicyRules"].clone() }
+    }
+
+    /// Whether this exit code restarts all containers of the pod.
+    pub(crate) fn restarts_all(&self, exit_code: i32) -> bool {
+        restart_action(&self.rules, exit_code.into()) == Some(RestartAction::AllContainers)
     }
 
     /// Whether a container that ended with this code starts again; `unhealthy`: because a probe failed.
     pub(crate) fn restarts(&self, exit_code: i32, unhealthy: bool) -> bool {
-        let code = i64::from(exit_code);
-        self.rules.iter().any(|(others, codes)| codes.contains(&code) != *others)
+        restart_action(&self.rules, exit_code.into()).is_some()
             || self.policy.restarts(exit_code)
             || unhealthy && self.policy != RestartPolicy::Never
     }

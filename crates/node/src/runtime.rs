@@ -29,7 +29,7 @@ pub use session::{
 };
 pub use spec::{
     ContainerSpec, Course, HostAlias, HostPort, Limits, Mount, Namespaces, PodMetadata, Profile, Propagation, Resolver,
-    RuntimeKind, Sandbox, Security, Terminal, VolumeFile, VolumeSource,
+    RuntimeKind, Sandbox, Security, SharedLimits, Terminal, VolumeFile, VolumeSource, check_memory_limit,
 };
 
 /// Which instance of which container of which pod. A restarted container is another instance.
@@ -144,6 +144,8 @@ pub enum RuntimeCommand {
     CreateContainer(Box<ContainerSpec>),
     /// Start a created container: [`RuntimeEvent::ContainerStarted`], and [`RuntimeEvent::ContainerExited`] when it ends.
     StartContainer(ContainerId),
+    /// Change the CPU and memory of a running container: [`RuntimeEvent::ContainerResized`]. A memory limit below the use is refused.
+    ResizeContainer(ContainerId, Limits),
     /// Ask a container to end (SIGTERM's counterpart); it may take its time: [`RuntimeEvent::ContainerExited`] when it ends.
     StopContainer(ContainerId),
     /// End a container now: [`RuntimeEvent::ContainerExited`].
@@ -311,6 +313,13 @@ pub enum RuntimeEvent {
         id: ContainerId,
         /// What came of it.
         result: Result<(), ContainerError>,
+    },
+    /// A container has its new limits, or keeps the old ones.
+    ContainerResized {
+        /// Which instance.
+        id: ContainerId,
+        /// The error is a sentence for the condition `PodResizeInProgress`.
+        result: Result<(), String>,
     },
     /// A container ended.
     ContainerExited {

@@ -7,12 +7,20 @@ use coracle_base::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::NodeConfig;
+use crate::admission::Rejection;
 use crate::container::{Container, Step};
 use crate::pod_spec::{PodView, Role};
 use crate::pod_worker::Verdict;
 use crate::reasons;
 use crate::restart::Termination;
 use crate::runtime::RuntimeKind;
+
+const RESIZE_PENDING: &str = "PodResizePending";
+const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
+const ALL_RESTARTING: &str = "AllContainersRestarting";
+
+/// The conditions that a pod has only while they hold.
+pub(crate) const RESIZE_CONDITIONS: [&str; 2] = [RESIZE_PENDING, RESIZE_IN_PROGRESS];
 
 /// One condition, with the time of its last transition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +48,10 @@ pub(crate) struct StatusParts<'a> {
     pub(crate) sandboxed: bool,
     /// Whether every init container is over (or a sidecar that started).
     pub(crate) initialized: bool,
+    /// Why the node has not allocated the size of the spec.
+    pub(crate) resize_pending: Option<&'a Rejection>,
+    /// Whether all containers restart at this time; `None`: they never did.
+    pub(crate) restarting: Option<bool>,
     /// Whether nothing of it runs or will run again.
     pub(crate) ended: bool,
     /// `status.reason` and `status.message`, where the node ended the pod.
@@ -96,6 +108,12 @@ impl StatusParts<'_> {
             set("reason", json!(verdict.reason));
             set("message", json!(verdict.message));
         }
+        let whole = &self.pod.value["spec"]["resources"];
+        if whole.is_object() {
+            let applied = self.containers.iter().find_map(Container::applied);
+            set("resources", applied.map_or(whole, |size| &size.pod).clone());
+            set("allocatedResources", whole["requests"].clone());
+        }
         set("conditions", conditions.iter().map(|condition| condition.value(generation)).collect());
         let list = |roles: &[Role]| -> Vec<Value> {
             let wanted = self.containers.iter().filter(|container| roles.contains(&container.role));
@@ -151,6 +169,15 @@ impl StatusParts<'_> {
             _ => (reasons::CONTAINERS_NOT_READY, names("unready", &not_ready)),
         };
         let ready = if containers_ready.0.is_empty() { self.readiness_gates() } else { containers_ready.clone() };
+        let pending = self.resize_pending.filter(|_| !self.ended);
+        let in_progress = !self.ended && self.containers.iter().any(Container::is_resizing);
+        conditions.retain(|condition| match condition.kind {
+            RESIZE_PENDING => pending.is_some(),
+            RESIZE_IN_PROGRESS => in_progress,
+            _ => true,
+        });
+        let restarted =
+            self.restarting.is_some() || conditions.iter().any(|condition| condition.kind == ALL_RESTARTING);
         let mut set = |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
             let before = conditions.iter_mut().find(|condition| condition.kind == kind);
             let is_readiness = holds && matches!(kind, "Ready" | "ContainersReady");
@@ -168,7 +195,19 @@ impl StatusParts<'_> {
         set("Initialized", initialized.clone(), initialized.0.is_empty());
         set("Ready", ready.clone(), ready.0.is_empty());
         set("ContainersReady", containers_ready.clone(), containers_ready.0.is_empty());
-        set("PodScheduled", holds, true);
+        set("PodScheduled", holds.clone(), true);
+        if let Some(why) = pending {
+            set(RESIZE_PENDING, (why.reason, why.message.clone()), true);
+        }
+        if in_progress {
+            let error = self.containers.iter().find_map(Container::resize_error);
+            set(RESIZE_IN_PROGRESS, error.map_or(holds, |why| (reasons::ERROR, why.to_owned())), true);
+        }
+        if restarted {
+            let restarts = self.restarting == Some(true) && !self.ended;
+            let reason = if restarts { reasons::RESTART_ALL_CONTAINERS_STARTED } else { "" };
+            set(ALL_RESTARTING, (reason, String::new()), restarts);
+        }
     }
 
     /// Whether a container began between the time since when the pod is ready and now. Then the pod was not ready for a moment, which a
@@ -223,7 +262,7 @@ impl StatusParts<'_> {
             status["lastState"] = self.terminated(container, last);
         }
         if let Some(resources) = &container.spec.resources {
-            status["resources"] = json!(resources);
+            status["resources"] = container.applied().map_or_else(|| json!(resources), |size| size.own.clone());
             if let Some(requests) = &resources.requests {
                 status["allocatedResources"] = json!(requests);
             }
@@ -310,7 +349,7 @@ impl Condition {
     pub(crate) fn known(status: &Value) -> Vec<Self> {
         let kinds = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
         let conditions = status["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let known = kinds.into_iter().filter_map(|kind| {
+        let known = kinds.into_iter().chain(RESIZE_CONDITIONS).chain([ALL_RESTARTING]).filter_map(|kind| {
             let condition = conditions.iter().find(|condition| condition["type"] == kind)?;
             let since = Timestamp::parse(condition["lastTransitionTime"].as_str()?).ok()?;
             let explained = condition.get("reason").is_some() || condition.get("message").is_some();

@@ -13,7 +13,7 @@ use crate::downward::Downward;
 use crate::objects::{Data, Objects};
 use crate::pod_spec::PodView;
 use crate::pod_worker::tokens::{self, Tokens};
-use crate::runtime::{VolumeFile, VolumeSource};
+use crate::runtime::{PullPolicy, VolumeFile, VolumeSource};
 
 /// `defaultMode` where a volume names none.
 const DEFAULT_MODE: i32 = 0o644;
@@ -50,6 +50,11 @@ pub(crate) fn contents(
     } else if let Some(source) = volume.host_path.as_ref().filter(|_| host_paths) {
         let (path, expects) = (source.path.clone(), source.type_.clone().unwrap_or_default());
         return Ok(VolumeSource::HostPath { path, expects });
+    } else if let Some(source) = &volume.image {
+        let reference = source.reference.clone().unwrap_or_default();
+        let policy = PullPolicy::of(source.pull_policy.as_deref(), &reference);
+        let (logins, _) = credentials::of_pod(downward.pod, &reference, objects);
+        return Ok(VolumeSource::Image { reference, policy, logins });
     } else if let Some(source) = &volume.config_map {
         files.mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         files.config_map(&source.name, source.items.as_deref(), source.optional)?;

@@ -24,6 +24,10 @@ const SANDBOX_OOM_SCORE: i64 = -998;
 const CPU_SHARES_MIN: u64 = 2;
 /// The share of a whole core.
 const CPU_SHARES_A_CORE: u64 = 1024;
+/// The kernel's largest share.
+const CPU_SHARES_MAX: u64 = 1 << 18;
+/// The period of CPU quotas in microseconds, as kubelets and the kernel have it.
+const CPU_PERIOD: i64 = 100_000;
 /// Docker's own least limit of memory.
 const MEMORY_MIN: u64 = 6 << 20;
 /// Where the node's seccomp profiles are, as kubelets have them.
@@ -197,17 +201,24 @@ fn host_config(
 }
 
 /// `resources` as settings of the container's cgroup.
-fn limit(config: &mut HostConfig, limits: &Limits) {
+pub(crate) fn limit(config: &mut HostConfig, limits: &Limits) {
     if let Some(memory) = limits.memory.filter(|memory| *memory > 0) {
         let memory = i64::try_from(memory.max(MEMORY_MIN)).unwrap_or(i64::MAX);
         config.memory = Some(memory);
         // The same with swap: there is none beyond.
         config.memory_swap = Some(memory);
     }
-    config.nano_cpus = limits.cpu_millis.filter(|cpu| *cpu > 0).and_then(|cpu| i64::try_from(cpu * 1_000_000).ok());
-    let shares = (limits.cpu_weight * CPU_SHARES_A_CORE / 1000).max(CPU_SHARES_MIN);
+    // Not `NanoCpus`: the Engine refuses it above the machine's cores, and Kubernetes allows such a limit.
+    config.cpu_quota = limits.cpu_millis.map(|millis| cpu_quota(millis) as i64);
+    config.cpu_period = config.cpu_quota.and(Some(CPU_PERIOD));
+    let shares = (limits.cpu_weight.saturating_mul(CPU_SHARES_A_CORE) / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX);
     config.cpu_shares = i64::try_from(shares).ok();
     config.pids_limit = limits.processes.map(i64::from);
+}
+
+/// The microseconds of each period for a CPU limit, within the range that the kernel takes.
+pub(crate) fn cpu_quota(millis: u64) -> u64 {
+    millis.saturating_mul(CPU_PERIOD as u64 / 1000).clamp(1_000, 1 << 40)
 }
 
 /// `user:group` as Docker takes it; `None`: as the image says.
@@ -306,7 +317,7 @@ mod tests {
         };
         let config = made(ContainerSpec { limits, ..spec() });
         assert_eq!((config.memory, config.memory_swap), (Some(64 << 20), Some(64 << 20)));
-        assert_eq!((config.nano_cpus, config.cpu_shares), (Some(500_000_000), Some(256)));
+        assert_eq!((config.cpu_quota, config.cpu_shares), (Some(50_000), Some(256)));
         assert_eq!((config.pids_limit, config.oom_score_adj), (Some(100), Some(900)));
     }
 

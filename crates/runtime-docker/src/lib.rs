@@ -8,6 +8,7 @@
 //! without those labels is touched. What a killed process has left that nobody can take over, because it kept nothing, the next one removes.
 //! Where there is no Engine, the runtime says so and looks for it again.
 
+mod cgroup;
 mod create;
 mod datagrams;
 mod engine;
@@ -25,6 +26,7 @@ mod network;
 mod options;
 mod owner;
 mod pod;
+mod resize;
 mod runtime;
 mod sandbox_image;
 mod session;

@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 
 use crate::engine::{is_conflict, is_missing, pause, sentence};
 use crate::shared::{Shared, State, Tracked, lost, no_create};
-use crate::volume::PodDir;
 use crate::volume::pins::Pins;
-use crate::{create, images, labels, logs, machine, memory, network, watch};
+use crate::volume::{PodDir, image};
+use crate::{cgroup, create, images, labels, logs, machine, memory, network, resize, watch};
 
 /// What is said of a container that nobody knows of.
 const UNKNOWN: &str = "the container is not there";
@@ -61,6 +61,10 @@ impl PodWorker {
                 self.shared.tell(RuntimeEvent::ContainerCreated { id, result });
             }
             RuntimeCommand::StartContainer(id) => self.start_container(id).await,
+            RuntimeCommand::ResizeContainer(id, limits) => {
+                let result = Box::pin(resize::container(&self.shared, &id, &limits)).await;
+                self.shared.tell(RuntimeEvent::ContainerResized { id, result });
+            }
             RuntimeCommand::StopContainer(id) => self.signal(id, None).await,
             RuntimeCommand::KillContainer(id) => self.signal(id, Some("SIGKILL")).await,
             RuntimeCommand::RemoveContainer(id) => self.remove_container(id).await,
@@ -252,6 +256,7 @@ impl PodWorker {
             pause().await;
         };
         self.shared.forget_pod(&self.uid);
+        cgroup::remove([self.uid.clone()]).await;
         if let Ok(dir) = self.shared.pod_dir(&self.uid)
             && let Err(error) = machine::remove(&docker, &self.shared.options.cluster, dir.0).await
         {
@@ -286,6 +291,9 @@ impl PodWorker {
             VolumeSource::EmptyDir { size_limit, in_memory: true } => {
                 let docker = self.shared.engine.client()?;
                 memory::make(&self.shared, &docker, sandbox, volume, size_limit).await?
+            }
+            VolumeSource::Image { reference, policy, logins } => {
+                Box::pin(image::make(&self.shared, &self.uid, volume, &reference, policy, logins)).await?
             }
             source => {
                 let (dir, name, group) = (self.shared.pod_dir(&self.uid)?, volume.to_owned(), sandbox.fs_group);
@@ -324,6 +332,8 @@ impl PodWorker {
         let sandbox = self.sandbox.clone().ok_or_else(|| no_create("the pod has no sandbox"))?;
         let docker = self.shared.engine.awaited().await.map_err(no_create)?;
         let sandbox_id = self.running_sandbox(&docker, &sandbox).await.map_err(no_create)?;
+        let parent =
+            resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared).await.map_err(no_create)?;
         let mut volumes = memory::keep(&self.shared, &docker, &sandbox).await.map_err(no_create)?;
         let pins = Pins::of(&spec.id);
         match &pins {
@@ -341,7 +351,8 @@ impl PodWorker {
         let options = &self.shared.options;
         let protected = self.shared.protects.load(Ordering::Relaxed);
         let body = create::container(options, &sandbox, &sandbox_id, &spec, &image_user, protected, mounts);
-        let body = body.map_err(no_create)?;
+        let mut body = body.map_err(no_create)?;
+        body.host_config.get_or_insert_default().cgroup_parent = parent;
         let name = labels::container_name(&sandbox, &spec.id);
         let made = match make(&docker, &name, body.clone()).await {
             // One of this name from before, which nobody knows of any more.
@@ -473,12 +484,15 @@ pub(crate) fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
         RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => {
             RuntimeEvent::ContainerExited { id, exit: lost(UNKNOWN) }
         }
+        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized { id, result: Err(missing()) },
         RuntimeCommand::RemoveContainer(id) => RuntimeEvent::ContainerRemoved { id },
         _ => return None,
     })
 }
 
 /// Work on files, off the threads that answer.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
 }

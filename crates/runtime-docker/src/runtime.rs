@@ -148,6 +148,7 @@ impl DockerRuntime {
         for these in [containers, sandboxes] {
             join_all(these.iter().map(|(id, _)| watcher::remove(&docker, id))).await;
         }
+        crate::cgroup::remove(watcher::pods_of(&found)).await;
         let filters = Some(labels::filter(&self.shared.options, None));
         let volumes = docker.list_volumes(Some(bollard::query_parameters::ListVolumesOptions { filters })).await;
         for volume in volumes.ok().and_then(|found| found.volumes).into_iter().flatten() {
@@ -405,6 +406,7 @@ impl Runtime for DockerRuntime {
             }
             RuntimeCommand::CreateContainer(ref spec) => self.dispatch(spec.id.pod.clone(), command),
             RuntimeCommand::StartContainer(ref id)
+            | RuntimeCommand::ResizeContainer(ref id, _)
             | RuntimeCommand::StopContainer(ref id)
             | RuntimeCommand::KillContainer(ref id)
             | RuntimeCommand::RemoveContainer(ref id) => self.dispatch(id.pod.clone(), command),

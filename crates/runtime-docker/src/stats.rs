@@ -41,7 +41,7 @@ pub(crate) async fn written(shared: &Shared, pod: &Uid) -> BTreeMap<String, u64>
     sized.buffer_unordered(MEASURED_AT_ONCE).filter_map(|found| async { found }).collect().await
 }
 
-async fn measure(docker: &Docker, id: &str) -> Option<Usage> {
+pub(crate) async fn measure(docker: &Docker, id: &str) -> Option<Usage> {
     let options = StatsOptions { stream: false, one_shot: true };
     let mut stats = std::pin::pin!(docker.stats(id, Some(options)));
     stats.next().await?.ok().map(|stats| usage_of(&stats))

@@ -3,17 +3,18 @@
 //! Only what has a Coracle owner's label is looked at, and only what is of an owner that is certainly gone is touched ([`Owner::life`]).
 //! Clusters that keep their state have no such label: their containers run on until they are taken over.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use bollard::Docker;
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions};
+use coracle_api::Uid;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::engine::sentence;
 use crate::labels::{self, Labels};
 use crate::owner::{Life, Owner};
-use crate::{machine, watch};
+use crate::{cgroup, machine, watch};
 
 /// How many containers are removed at a time.
 const REMOVED_AT_ONCE: usize = 8;
@@ -28,6 +29,8 @@ struct Estate {
     containers: Vec<(String, bool)>,
     volumes: Vec<String>,
     networks: Vec<String>,
+    /// The pods, each of which may have a cgroup.
+    pods: BTreeSet<Uid>,
 }
 
 /// Removes what owners that are gone have left, on the Engine and in the folder for temporary files.
@@ -71,7 +74,9 @@ async fn estates(docker: &Docker) -> Result<BTreeMap<Owner, Estate>, String> {
     for found in docker.list_containers(Some(containers)).await.map_err(failed)? {
         if let (Some(owner), Some(id)) = (owner_of(found.labels.as_ref()), found.id) {
             let runs = found.state.is_some_and(watch::is_alive);
-            estates.entry(owner).or_default().containers.push((id, runs));
+            let estate = estates.entry(owner).or_default();
+            estate.containers.push((id, runs));
+            estate.pods.extend(found.labels.as_ref().and_then(labels::pod));
         }
     }
     let volumes = docker.list_volumes(Some(ListVolumesOptions { filters: filters() })).await.map_err(failed)?;
@@ -99,6 +104,7 @@ async fn remove(docker: &Docker, estate: &Estate) {
     let ids: Vec<String> = estate.containers.iter().map(|(id, _)| id.clone()).collect();
     let containers = stream::iter(ids).map(|id| async move { watch::remove(docker, &id).await });
     containers.buffer_unordered(REMOVED_AT_ONCE).for_each(|_| async {}).await;
+    cgroup::remove(estate.pods.clone()).await;
     for volume in &estate.volumes {
         if let Err(error) = docker.remove_volume(volume, Some(RemoveVolumeOptions { force: true })).await {
             tracing::debug!(volume, error = sentence(&error), "a volume that nobody needs is not removed yet");

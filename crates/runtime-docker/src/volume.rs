@@ -15,6 +15,7 @@ use std::path::{Component, Path, PathBuf};
 
 use coracle_node::runtime::{ContainerSpec, Mount, Propagation, Sandbox, StorageUse, VolumeFile, VolumeSource};
 
+pub(crate) mod image;
 pub(crate) mod pins;
 
 use pins::Pins;
@@ -102,7 +103,7 @@ impl PodDir {
         Ok(match source {
             VolumeSource::EmptyDir { .. } => Some((folder, "2777")),
             VolumeSource::Files(_) => Some((folder, "2775")),
-            VolumeSource::HostPath { .. } => None,
+            VolumeSource::HostPath { .. } | VolumeSource::Image { .. } => None,
         })
     }
 
@@ -117,6 +118,7 @@ impl PodDir {
                 }
                 Ok(Place::Folder(folder))
             }
+            VolumeSource::Image { .. } => Err("an image volume takes Docker Engine".into()),
             VolumeSource::Files(files) => {
                 replace_files(&folder, files, group)?;
                 Ok(Place::Given(folder))
@@ -260,7 +262,12 @@ fn part_of(mount: &Mount, name: String, folder: Option<&Path>, sub_path: &str) -
 /// A file or folder of a volume that containers only read.
 fn given_file(volume: &Path, sub_path: &str) -> Result<PathBuf, String> {
     let failed = |error: io::Error| format!("failed to prepare subPath {sub_path:?}: {error}");
-    fs::canonicalize(volume.join(relative(sub_path)?)).map_err(failed)
+    let found = fs::canonicalize(volume.join(relative(sub_path)?)).map_err(failed)?;
+    // An image may have links to any path, and here they would lead to the node's files.
+    if !found.starts_with(fs::canonicalize(volume).map_err(failed)?) {
+        return Err(outside(sub_path, &io::ErrorKind::PermissionDenied.into()));
+    }
+    Ok(found)
 }
 
 /// The kubelet's checks of `hostPath.type`.

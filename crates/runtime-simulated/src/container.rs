@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use coracle_base::{Instant, Now, Rng};
 use coracle_guest_contract::virtual_core::{FUEL_A_SECOND, SLICE_FUEL_MAX, core_time};
-use coracle_guest_contract::{InstanceMemory, MemoryAccount, NodeMemory, exit};
+use coracle_guest_contract::{InstanceMemory, MemoryAccount, exit};
 use coracle_node::runtime::{ContainerSpec, Exit, Limits, LogStream, Usage};
 use wasmtime::{InstancePre, Store};
 
@@ -71,9 +71,15 @@ fn locked(ledger: &Mutex<Ledger>) -> MutexGuard<'_, Ledger> {
 }
 
 impl Container {
-    pub(crate) fn new(spec: &ContainerSpec, made: Made, node: &Arc<NodeMemory>) -> Self {
-        let memory = Arc::new(MemoryAccount::new(spec.limits.memory, Arc::clone(node)));
-        Self { made, limits: spec.limits, memory, state: State::Created }
+    pub(crate) fn new(spec: &ContainerSpec, made: Made, memory: MemoryAccount) -> Self {
+        Self { made, limits: spec.limits, memory: Arc::new(memory), state: State::Created }
+    }
+
+    /// Changes its limits, from its next turn on.
+    pub(crate) fn resize(&mut self, limits: &Limits) -> Result<(), String> {
+        self.memory.resize(limits)?;
+        self.limits = *limits;
+        Ok(())
     }
 
     /// Which import is missing.

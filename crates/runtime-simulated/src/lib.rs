@@ -29,9 +29,10 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_base::{DelayQueue, Instant, Now, Rng};
-use coracle_guest_contract::{NodeMemory, absent, absent_exit, arguments, environment, exit};
+use coracle_guest_contract::{MemoryAccount, NodeMemory, absent, absent_exit, arguments, environment, exit};
 use coracle_node::runtime::{
-    ContainerError, ContainerId, ContainerSpec, DiskUse, Exit, LogStream, RuntimeCommand, RuntimeEvent, StorageUse,
+    ContainerError, ContainerId, ContainerSpec, DiskUse, Exit, Limits, LogStream, RuntimeCommand, RuntimeEvent,
+    StorageUse,
 };
 
 use container::{Container, Made};
@@ -103,7 +104,13 @@ impl SimulatedRuntime {
         let mut events = Vec::new();
         while let Some(id) = self.turns.pop(now.mono) {
             let Some(container) = self.containers.get_mut(&id) else { continue };
-            let due = container.turn(now);
+            let used = |container: &Container| container.usage().map_or(0, |usage| usage.cpu_nanos);
+            let before = used(container);
+            let mut due = container.turn(now);
+            if let Some(pod) = self.pods.get_mut(&id.pod) {
+                let paid = pod.charge(used(container).saturating_sub(before), now.mono);
+                due = due.map(|due| due.max(paid));
+            }
             self.output.extend(written(&id, container));
             match (due, container.ended()) {
                 // A turn takes time, however short it was.
@@ -141,8 +148,8 @@ impl SimulatedRuntime {
             RuntimeCommand::RemoveSandbox(pod) => self.remove_sandbox(pod),
             RuntimeCommand::WriteVolume { pod, volume, source } => match self.pods.get_mut(pod) {
                 Some(there) => {
-                    there.write_volume(volume, source);
-                    vec![RuntimeEvent::VolumeWritten { pod: pod.clone(), volume: volume.clone(), result: Ok(()) }]
+                    let result = there.write_volume(volume, source);
+                    vec![RuntimeEvent::VolumeWritten { pod: pod.clone(), volume: volume.clone(), result }]
                 }
                 None => absent(command.clone()).into_iter().collect(),
             },
@@ -153,6 +160,9 @@ impl SimulatedRuntime {
             RuntimeCommand::StartContainer(id) => {
                 let result = self.start_container(id, now).map_err(ContainerError::Run);
                 vec![RuntimeEvent::ContainerStarted { id: id.clone(), result }]
+            }
+            RuntimeCommand::ResizeContainer(id, limits) => {
+                vec![RuntimeEvent::ContainerResized { id: id.clone(), result: self.resize_container(id, limits) }]
             }
             RuntimeCommand::StopContainer(id) => vec![self.end_container(id, exit::stopped())],
             RuntimeCommand::KillContainer(id) => vec![self.end_container(id, exit::killed())],
@@ -191,7 +201,7 @@ impl SimulatedRuntime {
     }
 
     fn create_container(&mut self, spec: &ContainerSpec) -> Result<(), ContainerError> {
-        let pod = self.pods.get(&spec.id.pod);
+        let pod = self.pods.get_mut(&spec.id.pod);
         let pod = pod.ok_or_else(|| ContainerError::Create("the pod has no sandbox".to_owned()))?;
         let program = self.images.program(&spec.image).ok_or_else(|| {
             ContainerError::Create(format!("image {:?} is not in the node's image store", spec.image))
@@ -201,7 +211,17 @@ impl SimulatedRuntime {
         let env =
             environment(spec, &pod.sandbox, &[]).into_iter().map(|(name, value)| format!("{name}={value}")).collect();
         let made = Made { args: arguments(spec, &[], &[]), env, preopens, message, linked, rng: self.rng.fork() };
-        self.containers.insert(spec.id.clone(), Container::new(spec, made, &self.memory));
+        let memory = MemoryAccount::in_pod(&spec.limits, Arc::clone(&pod.memory), Arc::clone(&self.memory));
+        pod.cpu_millis = spec.limits.shared.cpu_millis;
+        self.containers.insert(spec.id.clone(), Container::new(spec, made, memory));
+        Ok(())
+    }
+
+    fn resize_container(&mut self, id: &ContainerId, limits: &Limits) -> Result<(), String> {
+        let found = self.containers.get_mut(id).zip(self.pods.get_mut(&id.pod));
+        let (container, pod) = found.ok_or_else(|| format!("container {id} is not there"))?;
+        container.resize(limits)?;
+        pod.cpu_millis = limits.shared.cpu_millis;
         Ok(())
     }
 

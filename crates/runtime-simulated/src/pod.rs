@@ -1,7 +1,11 @@
 //! A simulated pod: its sandbox, and its volumes in memory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
+use coracle_base::Instant;
+use coracle_guest_contract::PodMemory;
 use coracle_node::runtime::{ContainerSpec, Mount, Sandbox, VolumeSource};
 
 use crate::folder::{Entry, FOLDER_BYTES_MAX, File, Folder, resolve};
@@ -14,6 +18,11 @@ pub(crate) type Prepared = (Vec<Preopen>, (Folder, String));
 #[derive(Debug)]
 pub(crate) struct Pod {
     pub(crate) sandbox: Sandbox,
+    pub(crate) memory: Arc<PodMemory>,
+    /// The CPU limit that its containers share, in thousandths of a core.
+    pub(crate) cpu_millis: Option<u64>,
+    /// The time at which that limit has paid for all turns so far.
+    paid_at: Instant,
     volumes: BTreeMap<String, Volume>,
 }
 
@@ -26,11 +35,20 @@ struct Volume {
 
 impl Pod {
     pub(crate) fn new(sandbox: Sandbox) -> Self {
-        Self { sandbox, volumes: BTreeMap::new() }
+        Self { sandbox, memory: Arc::default(), cpu_millis: None, paid_at: Instant::ZERO, volumes: BTreeMap::new() }
+    }
+
+    /// Charges the CPU time of a turn to the shared limit; returns the earliest time of that container's next turn.
+    pub(crate) fn charge(&mut self, cpu_nanos: u64, now: Instant) -> Instant {
+        let Some(nanos) = self.cpu_millis.and_then(|millis| cpu_nanos.saturating_mul(1_000).checked_div(millis)) else {
+            return now;
+        };
+        self.paid_at = self.paid_at.max(now) + Duration::from_nanos(nanos);
+        self.paid_at
     }
 
     /// Makes a volume or replaces what is in it.
-    pub(crate) fn write_volume(&mut self, name: &str, source: &VolumeSource) {
+    pub(crate) fn write_volume(&mut self, name: &str, source: &VolumeSource) -> Result<(), String> {
         match source {
             VolumeSource::EmptyDir { size_limit, in_memory: _ } => {
                 let limit = size_limit.unwrap_or(FOLDER_BYTES_MAX).min(FOLDER_BYTES_MAX);
@@ -43,7 +61,9 @@ impl Pod {
             }
             // The agent gives none to a runtime without a host; a container that mounts it finds no such volume.
             VolumeSource::HostPath { .. } => {}
+            VolumeSource::Image { .. } => return Err("a simulation has no registry for image volumes".into()),
         }
+        Ok(())
     }
 
     /// Finds or makes everything that a container mounts. WASI gives guests folders, never single files: what is mounted as a

@@ -16,6 +16,8 @@ pub(crate) struct NodeSpec {
     pub(crate) labels: Labels,
     pub(crate) taints: Vec<Taint>,
     pub(crate) unschedulable: bool,
+    /// Whether the node declares the restart action `RestartAllContainers`.
+    pub(crate) restarts_all: bool,
     pub(crate) allocatable: Resources,
     pub(crate) pods_max: i64,
 }
@@ -28,6 +30,7 @@ impl NodeSpec {
             labels: object.metadata().labels.clone(),
             taints: items(&node["spec"]["taints"]).iter().map(Taint::of).collect(),
             unschedulable: node["spec"]["unschedulable"] == true,
+            restarts_all: coracle_api::pod::is_declared(node, coracle_api::pod::FEATURE_RESTART_ALL),
             allocatable: Resources::of(allocatable),
             pods_max: pods_max.units(),
         }
@@ -105,13 +108,15 @@ impl ClusterView {
                 && pod.node_name == **node
                 && metadata.uid.as_ref() == Some(&pod.uid)
                 && metadata.generation == pod.generation
+                && !pod.is_resizing
                 && metadata.labels == pod.labels
                 && metadata.deletion_timestamp.is_some() == pod.is_going
         })
     }
 
-    pub(crate) fn is_placed(&self, pod: &ObjectKey) -> bool {
-        self.placed.contains_key(pod)
+    /// The room that a pod takes; `None` if it has no node.
+    pub(crate) fn room_of(&self, pod: &ObjectKey) -> Option<&Resources> {
+        self.placed.get(pod).map(|(_, pod)| &pod.requests)
     }
 
     pub(crate) fn placed(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {

@@ -26,6 +26,9 @@ pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surrounding
     if !matches_node_affinity(pod, node) {
         return Some(Refusal::for_good(reasons::NODE_AFFINITY));
     }
+    if pod.may_restart_all && !node.spec.restarts_all {
+        return Some(Refusal::for_good(reasons::FEATURES));
+    }
     if !has_free_ports(pod, node) {
         return Some(Refusal::for_now(reasons::PORTS));
     }

@@ -4,7 +4,7 @@ use coracle_api::{Fields, Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::resources::{Resources, requests_of, weights_of};
+use crate::resources::{Resources, held_by, requests_of, weights_of};
 use crate::terms::{Labels, NodeTerm, PodTerm, Spread, Toleration, items, text};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -38,6 +38,9 @@ pub(crate) struct PodInfo {
     pub(crate) owner: Option<Uid>,
     pub(crate) priority: i64,
     pub(crate) may_preempt: bool,
+    pub(crate) may_restart_all: bool,
+    /// The status still holds more than the spec requests, so a new status may free room.
+    pub(crate) is_resizing: bool,
     pub(crate) scheduler_name: String,
     pub(crate) node_name: String,
     pub(crate) nominated_node: String,
@@ -83,6 +86,9 @@ pub(crate) const FIELDS: Fields = Fields::Only(&[
     ("status", Fields::Only(&[("nominatedNodeName", Fields::All), ("phase", Fields::All), ("startTime", Fields::All)])),
 ]);
 
+/// The status says which resources a resized pod still holds.
+const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
+
 impl PodInfo {
     /// Reads a pod out of its [`FIELDS`]; `None` when it has no uid, which the API server never stores.
     pub(crate) fn of(object: &Object, pod: &Value) -> Option<Self> {
@@ -90,6 +96,11 @@ impl PodInfo {
         let (spec, status) = (&pod["spec"], &pod["status"]);
         let (labels, namespace) = (&metadata.labels, &object.key().namespace);
         let affinity = &spec["affinity"];
+        let wanted = requests_of(pod);
+        let mut requests = wanted.clone();
+        if metadata.generation > 1 {
+            requests.raise_to(&held_by(spec, &object.fields(STATUS)["status"]));
+        }
         let terms = |list: &Value| -> Vec<PodTerm> {
             items(list).iter().map(|term| PodTerm::of(term, namespace, labels)).collect()
         };
@@ -113,6 +124,8 @@ impl PodInfo {
             owner: metadata.controller().map(|owner| owner.uid.clone()),
             priority: spec["priority"].as_i64().unwrap_or(0),
             may_preempt: spec["preemptionPolicy"] != "Never",
+            may_restart_all: coracle_api::pod::may_restart_all(spec),
+            is_resizing: requests != wanted,
             scheduler_name: text(&spec["schedulerName"]).to_owned(),
             node_name: text(&spec["nodeName"]).to_owned(),
             nominated_node: text(&status["nominatedNodeName"]).to_owned(),
@@ -120,7 +133,7 @@ impl PodInfo {
             is_going: metadata.deletion_timestamp.is_some(),
             is_terminal: matches!(text(&status["phase"]), "Succeeded" | "Failed"),
             started: Timestamp::parse(text(&status["startTime"])).ok().or(metadata.creation_timestamp),
-            requests: requests_of(pod),
+            requests,
             weights: weights_of(pod),
             host_ports: host_ports(spec),
             tolerations: items(&spec["tolerations"]).iter().map(Toleration::of).collect(),

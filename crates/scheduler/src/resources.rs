@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use coracle_api::Quantity;
-use serde_json::Value;
+use coracle_api::pod::CONTAINER_LISTS;
+use serde_json::{Value, json};
+
+use crate::terms::{items, text};
 
 /// What a container without a request counts as when nodes are compared: 100m and 200Mi, as in Kubernetes.
 const DEFAULT_MILLI_CPU: i64 = 100;
@@ -100,6 +103,26 @@ pub(crate) fn weights_of(pod: &Value) -> Resources {
     })
 }
 
+/// The room that a pod holds by its status. During a resize the node has allocated one size, and the containers may have another.
+pub(crate) fn held_by(spec: &Value, status: &Value) -> Resources {
+    let mut held = Resources::default();
+    for place in ["/allocatedResources", "/resources/requests"] {
+        let mut sized = json!({"overhead": spec["overhead"]});
+        for (list, statuses) in CONTAINER_LISTS {
+            let by_name: BTreeMap<_, _> =
+                items(&status[statuses]).iter().map(|one| (text(&one["name"]), one)).collect();
+            let with_size = |container: &Value| {
+                let requests = by_name.get(text(&container["name"])).and_then(|status| status.pointer(place));
+                json!({"restartPolicy": container["restartPolicy"], "resources": {"requests": requests}})
+            };
+            sized[list] = items(&spec[list]).iter().map(with_size).collect();
+        }
+        sized["resources"] = json!({"requests": status.pointer(place)});
+        held.raise_to(&requests_of(&json!({"spec": sized})));
+    }
+    held
+}
+
 fn total(pod: &Value, request: impl Fn(&Value) -> Resources) -> Resources {
     let spec = &pod["spec"];
     let mut sum = Resources::default();
@@ -128,7 +151,6 @@ fn total(pod: &Value, request: impl Fn(&Value) -> Resources) -> Resources {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
 

@@ -172,10 +172,10 @@ impl Scheduler {
             self.pods.remove(key);
             self.assumed.remove(key);
             let node: Arc<str> = pod.node_name.as_str().into();
-            let is_new = !self.cluster.is_placed(key);
+            // A new pod may be the company that another pod waits for, and a resized pod may leave room.
+            let helps = self.cluster.room_of(key).map_or(pod.has_pod_terms(), |room| *room != pod.requests);
             self.cluster.place(&pod, &node);
-            if is_new && pod.has_pod_terms() {
-                // It may be the company that another pod waits for.
+            if helps {
                 self.queue.wake_all(self.now);
             }
             return;

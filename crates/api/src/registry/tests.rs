@@ -36,7 +36,7 @@ fn a_subresource_may_have_a_kind_of_another_group() {
     let pods = registry.by_group_resource(&PODS).unwrap();
     assert_eq!(pods.subresource("eviction").unwrap().gvk, Gvk::builtin("policy", "v1", "Eviction"));
     assert_eq!(pods.subresource("status").unwrap().gvk, pods.gvk);
-    assert_eq!(pods.subresource("resize"), None);
+    assert_eq!(pods.subresource("scale"), None);
     let names: Vec<&str> = pods.subresources.iter().map(|subresource| subresource.name.as_str()).collect();
     assert!(names.is_sorted(), "{names:?}");
 }

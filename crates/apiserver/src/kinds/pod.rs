@@ -4,6 +4,7 @@ mod admission;
 mod defaults;
 mod match_labels;
 mod qos;
+pub(crate) mod resize;
 mod table;
 mod update;
 pub(crate) mod warnings;
@@ -94,11 +95,10 @@ impl Strategy for PodStrategy {
             "binding" => {}
             "ephemeralcontainers" => {
                 let added = object["spec"]["ephemeralContainers"].take();
-                restore(object, old, "spec");
-                restore(object, old, "status");
+                update::restore_all(object, old);
                 set(&mut object["spec"], "ephemeralContainers", added);
             }
-            "resize" => update::keep_resources_only(object, old),
+            "resize" => resize::keep_resources_only(object, old),
             _ => {
                 restore(object, old, "status");
                 admission::add_default_tolerations(context, object);
@@ -124,6 +124,7 @@ impl Strategy for PodStrategy {
                 match subresource {
                     "" => update::check_spec(&object["spec"], &old["spec"], &path, &mut causes),
                     "ephemeralcontainers" => update::check_ephemeral(&object["spec"], &old["spec"], &path, &mut causes),
+                    "resize" => resize::check(&object["spec"], &old["spec"], &path, &mut causes),
                     _ => {}
                 }
             }
@@ -161,8 +162,13 @@ impl Strategy for PodStrategy {
     }
 }
 
-/// The images of a pod's own containers; a template's may still be completed.
+/// The images of a pod's own containers and volumes; a template's may still be completed.
 fn check_images(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    for (index, volume) in items(spec, "volumes").iter().enumerate() {
+        if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
+            causes.required(&path.child("volumes").index(index).children(&["image", "reference"]), "");
+        }
+    }
     each_container(spec, path, |container, path| {
         let image = text(container, "image");
         if image.trim() != image {

@@ -18,6 +18,8 @@ pub(crate) struct PodContext {
     pub(crate) volumes: BTreeSet<String>,
     /// The pod's `terminationGracePeriodSeconds`.
     pub(crate) grace: Option<i64>,
+    /// Whether the pod's `restartPolicy` is `Never`.
+    pub(crate) never_restarts: bool,
 }
 
 const PROBES: [(&str, Kind); 3] =
@@ -78,11 +80,20 @@ pub(crate) fn check_init_containers(
 
 /// Checks a pod's `ephemeralContainers`: they have no ports, no probes and no resources, and their names are unique among all containers.
 pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    const NOT_THEIRS: [&str; 7] =
-        ["ports", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle", "resources", "resizePolicy"];
+    const NOT_THEIRS: [&str; 9] = [
+        "ports",
+        "livenessProbe",
+        "readinessProbe",
+        "startupProbe",
+        "lifecycle",
+        "resources",
+        "resizePolicy",
+        "restartPolicy",
+        "restartPolicyRules",
+    ];
     // What is wrong with the volumes themselves is told elsewhere.
     let volumes = items(spec, "volumes").iter().map(|volume| text(volume, "name").to_owned()).collect();
-    let pod = PodContext { volumes, grace: spec["terminationGracePeriodSeconds"].as_i64() };
+    let pod = PodContext { volumes, grace: spec["terminationGracePeriodSeconds"].as_i64(), never_restarts: true };
     let others = || items(spec, "containers").iter().chain(items(spec, "initContainers"));
     let mut names: BTreeSet<&str> = others().map(|container| text(container, "name")).collect();
     for (index, container) in items(spec, "ephemeralContainers").iter().enumerate() {
@@ -127,6 +138,7 @@ fn check_common(container: &Value, pod: &PodContext, path: &FieldPath, causes: &
     let policy = text(container, "imagePullPolicy");
     causes.one_of(&path.child("imagePullPolicy"), policy, &["Always", "IfNotPresent", "Never"]);
     resources::check(&container["resources"], &path.child("resources"), causes);
+    check_resize_policy(items(container, "resizePolicy"), pod, &path.child("resizePolicy"), causes);
     placement::check_security_context(&container["securityContext"], &path.child("securityContext"), causes);
 }
 
@@ -145,6 +157,44 @@ fn check_restart_policy(container: &Value, path: &FieldPath, causes: &mut Causes
         }
         Some(policy) if !POLICIES.contains(&policy) => causes.not_supported(&at, policy, &POLICIES),
         _ => {}
+    }
+    check_restart_rules(items(container, "restartPolicyRules"), &path.child("restartPolicyRules"), causes);
+}
+
+fn check_restart_rules(rules: &[Value], list: &FieldPath, causes: &mut Causes) {
+    const RULES_MAX: usize = 20;
+    const CODES_MAX: usize = 255;
+    if rules.len() > RULES_MAX {
+        causes.too_many(list, rules.len(), RULES_MAX);
+    }
+    for (index, rule) in rules.iter().enumerate() {
+        let path = list.index(index);
+        causes.one_of(&path.child("action"), text(rule, "action"), &["Restart", "RestartAllContainers"]);
+        let (codes, path) = (&rule["exitCodes"], path.child("exitCodes"));
+        if codes.is_null() {
+            causes.required(&path, "must be specified");
+            continue;
+        }
+        causes.one_of(&path.child("operator"), text(codes, "operator"), &["In", "NotIn"]);
+        let count = items(codes, "values").len();
+        if count > CODES_MAX {
+            causes.too_many(&path.child("values"), count, CODES_MAX);
+        }
+    }
+}
+
+fn check_resize_policy(policies: &[Value], pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
+    let mut names = BTreeSet::new();
+    for (index, policy) in policies.iter().enumerate() {
+        let (name, restart) = (text(policy, "resourceName"), text(policy, "restartPolicy"));
+        if !names.insert(name) {
+            causes.duplicate(&path.index(index), name);
+        }
+        causes.one_of(path, name, &coracle_api::pod::RESIZABLE);
+        causes.one_of(path, restart, &["NotRequired", "RestartContainer"]);
+        if pod.never_restarts && restart != "NotRequired" {
+            causes.invalid(path, restart, "must be 'NotRequired' when `restartPolicy` is 'Never'");
+        }
     }
 }
 

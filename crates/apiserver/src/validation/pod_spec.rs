@@ -40,12 +40,12 @@ pub(crate) fn check(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: &m
     }
     let pod_name = if let Owner::Pod(name) = owner { name } else { "" };
     let volumes = volume::check_volumes(items(spec, "volumes"), pod_name, &path.child("volumes"), causes);
-    let pod = PodContext { volumes, grace };
+    let pod = PodContext { volumes, grace, never_restarts: spec["restartPolicy"] == "Never" };
     let (containers, init) = (items(spec, "containers"), items(spec, "initContainers"));
     check_containers(containers, &pod, &path.child("containers"), causes);
     check_init_containers(init, containers, &pod, &path.child("initContainers"), causes);
     if !spec["resources"].is_null() {
-        resources::check(&spec["resources"], &path.child("resources"), causes);
+        resources::check_of_pod(spec, &path.child("resources"), causes);
     }
     check_host_network(spec, owner, path, causes);
     let policies = [

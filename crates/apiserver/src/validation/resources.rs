@@ -1,11 +1,12 @@
 //! Requests and limits of containers: names, amounts, and that no request is more than its limit.
 
-use coracle_api::Quantity;
+pub(crate) use coracle_api::pod::quantity;
+use coracle_api::{Quantity, pod};
 use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
 use super::name::qualified_name;
-use crate::kinds::value::entries;
+use crate::kinds::value::{entries, items};
 
 /// Checks `resources` of a container: limits first, then requests, as Kubernetes does.
 pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -22,6 +23,42 @@ pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
     };
     if has(is_huge_page) && !has(|name| matches!(name, "cpu" | "memory")) {
         causes.forbidden(path, "HugePages require cpu or memory");
+    }
+}
+
+/// Checks `spec.resources`: the containers must fit into it. `path` is its own.
+pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    let whole = &spec["resources"];
+    if !items(whole, "claims").is_empty() {
+        causes.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
+    }
+    check(whole, path, causes);
+    for list in ["limits", "requests"] {
+        for (name, _) in entries(whole, list) {
+            if !matches!(name.as_str(), "cpu" | "memory") && !is_huge_page(name) {
+                causes.not_supported(&path.child(list).key(name), name.as_str(), &["cpu", "hugepages-", "memory"]);
+            }
+        }
+    }
+    for (name, sum) in pod::of_containers(spec, "requests") {
+        let request = &whole["requests"][&name];
+        if quantity(request).is_some_and(|request| request < sum) {
+            let why = format!("must be greater than or equal to aggregate container requests of {sum}");
+            causes.invalid(&path.child("requests").key(&name), quantity_text(request), why);
+        }
+    }
+    for (index, container) in items(spec, "containers").iter().enumerate() {
+        for (name, own) in entries(&container["resources"], "limits") {
+            let limit = &whole["limits"][name];
+            if !limit.is_null() && quantity(own) > quantity(limit) {
+                let why = format!("must be less than or equal to pod limits of {}", quantity_text(limit));
+                causes.invalid(
+                    &path.child("containers").index(index).key(name).child("limits"),
+                    quantity_text(own),
+                    why,
+                );
+            }
+        }
     }
 }
 
@@ -81,15 +118,6 @@ fn check_against_limit(name: &str, amount: &Value, resources: &Value, path: &Fie
     } else if request > limit {
         let why = format!("must be less than or equal to {name} limit of {}", quantity_text(limit_value));
         causes.invalid(&path, quantity_text(amount), why);
-    }
-}
-
-/// The amount that a text or a number stands for.
-pub(crate) fn quantity(value: &Value) -> Option<Quantity> {
-    match value {
-        Value::String(text) => text.parse().ok(),
-        Value::Number(number) => number.to_string().parse().ok(),
-        _ => None,
     }
 }
 

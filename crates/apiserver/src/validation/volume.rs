@@ -117,6 +117,9 @@ fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) 
             causes.forbidden(&path.child("sizeLimit"), "SizeLimit field must be a valid resource quantity");
         }
         "hostPath" => check_host_path(source, path, causes),
+        "image" => {
+            causes.one_of(&path.child("pullPolicy"), text(source, "pullPolicy"), &["Always", "IfNotPresent", "Never"]);
+        }
         "secret" => {
             required("secretName", causes);
             check_keys(source, path, causes);

@@ -98,6 +98,7 @@ pub(crate) fn propose_from(
         return Err(error::invalid(context.resource, &context.path.name, causes));
     }
     context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
+    crate::kinds::pod::resize::admit(context, &value, &before)?;
     pod_security::admit(context, &value, Some(&before))?;
     external_ips::admit(context, &value, Some(&before))?;
     if shape == Shape::Object {

@@ -14,6 +14,7 @@ mod kinds;
 mod masking;
 mod metrics;
 mod pod_security;
+mod pods;
 mod policies;
 mod recording;
 mod signing_requests;

@@ -27,6 +27,9 @@ use tokio_util::sync::CancellationToken;
 
 /// How many connections a port has at a time; more wait in the operating system's queue.
 const CONNECTIONS_MAX: usize = 1_024;
+/// The kernel counts containers and this process counts guests, so neither can limit their sum.
+const NO_SHARED_LIMITS: &str =
+    "spec.resources.limits is not supported where WebAssembly runs beside containers: limit each container";
 
 /// The guests of a node in pods of containers.
 #[derive(Debug)]
@@ -103,6 +106,7 @@ impl Guests {
         let uid = match &command {
             RuntimeCommand::CreateContainer(spec) => &spec.id.pod,
             RuntimeCommand::StartContainer(id)
+            | RuntimeCommand::ResizeContainer(id, _)
             | RuntimeCommand::StopContainer(id)
             | RuntimeCommand::KillContainer(id)
             | RuntimeCommand::RemoveContainer(id)
@@ -120,6 +124,7 @@ impl Guests {
             }
             RuntimeCommand::RemoveContainer(id) => pod.guests.remove(id),
             RuntimeCommand::StartContainer(id)
+            | RuntimeCommand::ResizeContainer(id, _)
             | RuntimeCommand::StopContainer(id)
             | RuntimeCommand::KillContainer(id)
             | RuntimeCommand::Probe { container: id, .. } => pod.guests.contains(id),
@@ -153,6 +158,9 @@ impl Guests {
                         }
                     }
                 }
+                RuntimeCommand::ResizeContainer(id, limits) if limits.shared.are_set() => {
+                    self.host.event(RuntimeEvent::ContainerResized { id, result: Err(NO_SHARED_LIMITS.into()) });
+                }
                 // Docker's turn comes when the guests' part is done.
                 RuntimeCommand::RemoveSandbox(_) | RuntimeCommand::MeasureStorage(_) if !has_entered => {
                     docker.command(command);
@@ -171,6 +179,9 @@ impl Guests {
         spec: &mut ContainerSpec,
         has_entered: &mut bool,
     ) -> Result<(), String> {
+        if spec.limits.shared.are_set() {
+            return Err(NO_SHARED_LIMITS.into());
+        }
         let uid = &spec.id.pod;
         let gone = || "the pod has no sandbox".to_owned();
         let sandbox = self.pods().get(uid).map(|pod| pod.sandbox.clone()).ok_or_else(gone)?;

@@ -229,6 +229,7 @@ impl Runtime for Runtimes {
             | RuntimeCommand::WriteVolume { pod, .. } => self.of_pod(pod),
             RuntimeCommand::CreateContainer(spec) => self.of_pod(&spec.id.pod),
             RuntimeCommand::StartContainer(id)
+            | RuntimeCommand::ResizeContainer(id, _)
             | RuntimeCommand::StopContainer(id)
             | RuntimeCommand::KillContainer(id)
             | RuntimeCommand::RemoveContainer(id) => self.of_pod(&id.pod),

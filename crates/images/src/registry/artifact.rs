@@ -95,6 +95,14 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
     Err(container(&platforms.join(", ")))
 }
 
+/// The same for an image volume. A guest runs none of its files, so the first image for Linux will do.
+pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal> {
+    let mut entries = index.manifests.iter();
+    let linux =
+        entries.find(|entry| entry.platform.as_ref().is_some_and(|platform| platform.os.to_string() == "linux"));
+    choose(index).or_else(|refusal| linux.map(|entry| entry.digest.clone()).ok_or(refusal))
+}
+
 /// What to fetch of an image.
 pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     let (config, layers) = (manifest.config.media_type.as_str(), manifest.layers.as_slice());

@@ -9,14 +9,16 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_node::canonical_image_name;
 use coracle_node::runtime::{ImageError, ImageInfo, Login};
 use oci_client::Reference;
-use oci_client::manifest::{OciDescriptor, OciImageManifest, OciManifest};
+use oci_client::manifest::{OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
 use super::artifact::{self, ImageConfig, Plan, Refusal};
 use super::error::Failure;
+use super::unpack::Tree;
 use super::visitor::Visitor;
 use super::{PROGRESS_DEADLINE, Registries, Source, layer};
 use crate::store::{IMAGE_SIZE_MAX, Image, ImageStore};
@@ -93,22 +95,7 @@ impl Fetcher {
         let failed = ImageError::Pull;
         let _permit = self.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
         let began = Instant::now();
-        let reference: Reference =
-            canonical.parse().map_err(|error: oci_client::ParseError| ImageError::InvalidName(error.to_string()))?;
-        let found = self.find(&reference, logins).await.map_err(|failure| match failure {
-            Failure::Denied(why) => failed(format!(
-                "pull access denied for {}/{}, repository does not exist or may require authorization: {why}",
-                reference.registry(),
-                reference.repository()
-            )),
-            Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
-            // Whoever is without a network has another way.
-            Failure::Broken(why) => {
-                let registry = reference.registry();
-                let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
-                failed(format!("the registry {registry} cannot be asked: {why}; {otherwise}"))
-            }
-        })?;
+        let found = self.resolve(name, canonical, logins).await?;
         let refused = |refusal: Refusal| match refusal.kind {
             Some(kind) => ImageError::OtherKind(kind, format!("cannot run image {name:?}: {}", refusal.why)),
             None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.why)),
@@ -129,6 +116,52 @@ impl Fetcher {
             ..ImageInfo::present(image.id(canonical), image.size)
         };
         Ok((image, info))
+    }
+
+    /// Makes `folder` with the files of an image, for an image volume. The folder appears whole or not at all; the store is not involved.
+    ///
+    /// # Errors
+    ///
+    /// When no registry gives the image, a layer is damaged or beyond the bounds, or the disk fails.
+    pub async fn unpack(&self, name: &str, logins: &[Login], folder: PathBuf) -> Result<(), ImageError> {
+        let canonical = canonical_image_name(name).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+        let _permit = self.permits.acquire().await.map_err(|error| ImageError::Pull(error.to_string()))?;
+        let found = self.resolve(name, &canonical, logins).await?;
+        let unpacked = self.unpack_layers(&found, folder).await;
+        unpacked.map_err(|(Stopped::Failed(why) | Stopped::Refused(Refusal { why, .. }))| ImageError::Pull(why))
+    }
+
+    async fn unpack_layers(&self, found: &Found<'_>, folder: PathBuf) -> Result<(), Stopped> {
+        let failed = |error: std::io::Error| Stopped::Failed(format!("its files cannot be unpacked: {error}"));
+        let manifest = image_manifest(found, artifact::choose_for_files).await?;
+        let mut tree = Tree::new(&self.dir, manifest.layers.len()).map_err(failed)?;
+        for descriptor in manifest.layers {
+            let file = layer::download(&found.visitor, &descriptor, &self.dir).await?;
+            tree =
+                layer::blocking(move || tree.add(&descriptor, file.as_file()).map(|()| tree).map_err(failed)).await?;
+        }
+        layer::blocking(move || tree.move_to(&folder).map_err(failed)).await
+    }
+
+    /// Finds the manifest that a name leads to.
+    async fn resolve(&self, name: &str, canonical: &str, logins: &[Login]) -> Result<Found<'_>, ImageError> {
+        let failed = ImageError::Pull;
+        let reference: Reference =
+            canonical.parse().map_err(|error: oci_client::ParseError| ImageError::InvalidName(error.to_string()))?;
+        self.find(&reference, logins).await.map_err(|failure| match failure {
+            Failure::Denied(why) => failed(format!(
+                "pull access denied for {}/{}, repository does not exist or may require authorization: {why}",
+                reference.registry(),
+                reference.repository()
+            )),
+            Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
+            // Whoever is without a network has another way.
+            Failure::Broken(why) => {
+                let registry = reference.registry();
+                let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
+                failed(format!("the registry {registry} cannot be asked: {why}; {otherwise}"))
+            }
+        })
     }
 
     /// Asks each place as each user until one has the image.
@@ -179,7 +212,7 @@ impl Fetcher {
         if let Some(image) = store.of_manifest(&found.digest) {
             return Ok(known(image.config, image.digest));
         }
-        let manifest = image_manifest(found).await?;
+        let manifest = image_manifest(found, artifact::choose).await?;
         let lock = self.lock(&manifest.config.digest, &manifest.layers);
         let _guard = lock.lock().await;
         match artifact::plan(&manifest)? {
@@ -248,7 +281,10 @@ async fn manifest(visitor: &Visitor<'_>, reference: &Reference) -> Result<(Bytes
 }
 
 /// The manifest of the one image that is meant.
-async fn image_manifest(found: &Found<'_>) -> Result<OciImageManifest, Stopped> {
+async fn image_manifest(
+    found: &Found<'_>,
+    choose: fn(&OciImageIndex) -> Result<String, Refusal>,
+) -> Result<OciImageManifest, Stopped> {
     let parse = |bytes: &[u8]| -> Result<OciManifest, Stopped> {
         serde_json::from_slice(bytes).map_err(|error| Stopped::Failed(format!("its manifest cannot be read: {error}")))
     };
@@ -256,7 +292,7 @@ async fn image_manifest(found: &Found<'_>) -> Result<OciImageManifest, Stopped> 
         OciManifest::Image(manifest) => return Ok(manifest),
         OciManifest::ImageIndex(index) => index,
     };
-    let reference = found.visitor.image.clone_with_digest(artifact::choose(&index)?);
+    let reference = found.visitor.image.clone_with_digest(choose(&index)?);
     let answer = manifest(&found.visitor, &reference).await;
     let (bytes, _) = answer.map_err(|failure| Stopped::Failed(failure.why()))?;
     match parse(&bytes)? {

@@ -156,17 +156,9 @@ pub(super) async fn file_of(layer: NamedTempFile, path: &str, dir: &Path) -> Res
     blocking(move || find(layer, &path, &dir)).await
 }
 
-fn find(mut layer: NamedTempFile, path: &str, dir: &Path) -> Result<Option<NamedTempFile>, Stopped> {
+fn find(layer: NamedTempFile, path: &str, dir: &Path) -> Result<Option<NamedTempFile>, Stopped> {
     let failed = |error: std::io::Error| Stopped::Failed(format!("its layer cannot be unpacked: {error}"));
-    let mut magic = [0; 4];
-    layer.as_file_mut().seek(SeekFrom::Start(0)).map_err(failed)?;
-    let count = layer.as_file_mut().read(&mut magic).map_err(failed)?;
-    layer.as_file_mut().seek(SeekFrom::Start(0)).map_err(failed)?;
-    let reader: Box<dyn Read> = match &magic[..count] {
-        magic if magic.starts_with(&GZIP_MAGIC) => Box::new(MultiGzDecoder::new(layer.as_file())),
-        magic if magic.starts_with(&ZSTD_MAGIC) => Box::new(Frames::new(layer.as_file())),
-        _ => Box::new(layer.as_file()),
-    };
+    let reader = decompressed(layer.as_file()).map_err(failed)?;
     let mut archive = tar::Archive::new(reader.take(UNPACKED_MAX));
     let removed = match path.rsplit_once('/') {
         Some((folder, name)) => format!("{folder}/.wh.{name}"),
@@ -196,8 +188,23 @@ fn find(mut layer: NamedTempFile, path: &str, dir: &Path) -> Result<Option<Named
     Ok(None)
 }
 
+/// The archive in a layer, from its beginning.
+pub(super) fn decompressed(mut layer: &std::fs::File) -> std::io::Result<Box<dyn Read + '_>> {
+    let mut magic = [0; 4];
+    layer.rewind()?;
+    let count = layer.read(&mut magic)?;
+    layer.rewind()?;
+    Ok(match &magic[..count] {
+        magic if magic.starts_with(&GZIP_MAGIC) => Box::new(MultiGzDecoder::new(layer)),
+        magic if magic.starts_with(&ZSTD_MAGIC) => Box::new(Frames::new(layer)),
+        _ => Box::new(layer),
+    })
+}
+
 /// Work on files, off the threads that answer.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Stopped> + Send + 'static) -> Result<T, Stopped> {
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Stopped> + Send + 'static,
+) -> Result<T, Stopped> {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(Stopped::Failed(format!("the runtime failed: {error}"))))
 }

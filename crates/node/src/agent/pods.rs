@@ -34,6 +34,8 @@ pub(super) struct Pods {
     touched: Touched,
     /// What the pods take up of the node.
     ledger: admission::Ledger,
+    /// The pods whose resize waits for room, the highest priority and then the oldest request first.
+    deferred: Vec<Uid>,
     /// The time of the last step.
     now: Instant,
     /// What was kept of pods, until their workers are made.
@@ -90,6 +92,7 @@ impl Pods {
             timers: DelayQueue::default(),
             touched: Touched::default(),
             ledger: admission::Ledger::default(),
+            deferred: Vec::new(),
             now: Instant::ZERO,
             kept,
             offline_at: Instant::ZERO,
@@ -300,6 +303,9 @@ impl Pods {
             RuntimeEvent::ContainerStarted { id, result } => {
                 self.with(&id.pod, |worker| worker.started(&id, result, context));
             }
+            RuntimeEvent::ContainerResized { id, result } => {
+                self.with(&id.pod, |worker| worker.resized(&id, result, context));
+            }
             RuntimeEvent::ContainerExited { id, exit } => {
                 // Whoever takes the container over once its pod is known has to find it ended.
                 let found = self.existing.as_mut().and_then(|existing| existing.get_mut(&id));
@@ -343,12 +349,17 @@ impl Pods {
     /// Advances whoever was told something or whose time has come.
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {
         self.now = context.now.mono;
+        self.retry_resizes(context);
         self.admit(context);
         while let Some(uid) = self.timers.pop(context.now.mono) {
             self.touched.insert(uid);
         }
         for _ in 0..ADVANCED_MAX {
             let Some(uid) = self.touched.waiting.pop_first() else { return };
+            if self.workers.get(&uid).is_some_and(PodWorker::has_new_resize) {
+                self.deferred.retain(|other| *other != uid);
+                self.try_resize(uid.clone(), context);
+            }
             self.touched.unsettled.insert(uid.clone());
             let Some(worker) = self.workers.get_mut(&uid) else { continue };
             worker.advance(context);
@@ -362,6 +373,29 @@ impl Pods {
                 Some(instant) => self.timers.set(uid, instant),
                 None => self.timers.remove(&uid),
             }
+        }
+    }
+
+    /// Tries the deferred resizes after a pod gave room back. They come before new pods.
+    fn retry_resizes(&mut self, context: &mut Context<'_>) {
+        if self.deferred.is_empty() {
+            return;
+        }
+        self.touched.settle(&self.workers, &mut self.ledger);
+        if std::mem::take(&mut self.ledger.has_freed) {
+            for uid in std::mem::take(&mut self.deferred) {
+                self.touched.insert(uid.clone());
+                self.try_resize(uid, context);
+            }
+        }
+    }
+
+    fn try_resize(&mut self, uid: Uid, context: &mut Context<'_>) {
+        self.touched.settle(&self.workers, &mut self.ledger);
+        if self.workers.get_mut(&uid).is_some_and(|worker| !worker.allocate(&mut self.ledger, context)) {
+            let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec.priority);
+            let place = self.deferred.partition_point(|other| priority(other) >= priority(&uid));
+            self.deferred.insert(place, uid);
         }
     }
 

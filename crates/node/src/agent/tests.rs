@@ -11,6 +11,8 @@ mod order_and_probes;
 mod pretence;
 mod readiness;
 mod refusals;
+mod resizing;
+mod restart_all;
 mod runtimes;
 mod tokens;
 

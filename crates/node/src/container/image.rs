@@ -17,20 +17,6 @@ use crate::runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind};
 pub(super) const ERR_IMAGE_PULL_SHOWN: Duration = Duration::from_secs(1);
 
 impl Container {
-    /// `imagePullPolicy`, with the API server's default where it is absent.
-    fn pull_policy(&self) -> PullPolicy {
-        let image = self.image();
-        let last = image.rsplit('/').next().unwrap_or(image);
-        let floats = !image.contains('@') && last.split_once(':').is_none_or(|(_, tag)| tag == "latest");
-        match self.spec.image_pull_policy.as_deref() {
-            Some("Never") => PullPolicy::Never,
-            Some("Always") => PullPolicy::Always,
-            Some("IfNotPresent") => PullPolicy::IfNotPresent,
-            _ if floats => PullPolicy::Always,
-            _ => PullPolicy::IfNotPresent,
-        }
-    }
-
     /// Tries to have the image, when it is time to.
     pub(crate) fn advance_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let now = context.now.mono;
@@ -57,7 +43,7 @@ impl Container {
 
     /// Asks for the image.
     pub(super) fn begin_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
-        let policy = self.pull_policy();
+        let policy = PullPolicy::of(self.spec.image_pull_policy.as_deref(), self.image());
         let (logins, missing) = context.logins(pod, self.image());
         if !missing.is_empty() {
             let message = format!(

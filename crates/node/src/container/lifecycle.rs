@@ -6,7 +6,7 @@ use super::{
 };
 use k8s_openapi::api::core::v1::LifecycleHandler;
 
-use crate::pod_spec::seconds;
+use crate::pod_spec::{Role, seconds};
 use crate::probe;
 use crate::runtime::{ProbeAction, RuntimeCommand};
 
@@ -117,6 +117,7 @@ impl Container {
             self.ready = true;
             self.ready_at = None;
         }
+        self.advance_resize(pod, address, context);
         self.advance_stop(pod, context);
         self.send_probes(pod, address, context);
     }
@@ -311,6 +312,39 @@ impl Container {
             }
             StopStep::Asked | StopStep::Killed => {}
         }
+    }
+
+    /// Brings it back to its beginning for a restart of all containers; `false` while it still has an instance.
+    ///
+    /// As in Kubernetes, the instance gets neither its `preStop` hook nor a grace period.
+    pub(crate) fn reset(&mut self, pod: &PodView, context: &mut Context<'_>) -> bool {
+        if let Some(id) = self.id(pod).filter(|_| self.is_alive()) {
+            let now = context.now.mono;
+            let kill = Stop { reason: StopReason::PodRestarts, step: StopStep::Killed, asked: now, deadline: now };
+            if !matches!(self.stop.replace(kill), Some(Stop { step: StopStep::Killed, .. })) {
+                context.command(RuntimeCommand::KillContainer(id));
+            }
+            self.probers.iter_mut().for_each(probe::Prober::end);
+            (self.ready, self.ready_at, self.post_start) = (false, None, None);
+            return false;
+        }
+        if matches!(self.step, Step::Creating { .. }) {
+            return false;
+        }
+        if self.role != Role::Ephemeral {
+            self.step = Step::Idle;
+            if let Some(end) = &mut self.terminated {
+                end.reason = reasons::RESTARTING_ALL_CONTAINERS.into();
+                let message = "The container is removed because RestartAllContainers in place";
+                self.waiting = Some((reasons::RESTARTING_ALL_CONTAINERS, message.into()));
+            }
+        }
+        true
+    }
+
+    /// Whether [`Self::reset`] ended its latest instance. The mark outlasts the agent, in the checkpoint and in the status.
+    pub(crate) fn was_reset(&self) -> bool {
+        self.terminated.as_ref().is_some_and(|end| end.reason == reasons::RESTARTING_ALL_CONTAINERS)
     }
 
     /// Whether it is being stopped.

@@ -9,6 +9,7 @@ use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
 use crate::context::Context;
 use crate::restart::CrashLoop;
 use crate::runtime::{ExistingContainer, RuntimeKind};
+use crate::size::Size;
 use crate::{NodeConfig, Termination};
 
 /// What is said of a container that was not found again.
@@ -62,6 +63,13 @@ impl Container {
                 self.running_since = existing.started_at.or(kept.running_since);
                 let ran = self.running_since.map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
                 self.resume_probing(now.mono, ran, kept.started, kept.ready);
+                let status = &pod.value["status"];
+                // The last agent may have ended between the allocation of a size and the runtime's answer.
+                let reported = status_of(status, self.name()).filter(|own| own["restartCount"] == instance);
+                let reported = reported.map(|own| Size::of(own, status));
+                if let Some(applied) = reported.filter(|size| *size != self.allocated(pod)) {
+                    self.resize_from(applied);
+                }
             }
             (Some(ExistingContainer { id, exit: Some(exit), .. }), None) => {
                 self.step = Step::Running;
@@ -76,6 +84,12 @@ impl Container {
                 self.terminated = Some(end);
             }
             (_, Some(end)) => self.restore_ended(end, pod, now),
+        }
+        if self.was_reset() {
+            self.reset(pod, context);
+        } else {
+            self.restarts_all =
+                self.terminated.as_ref().is_some_and(|end| self.restart_rules.restarts_all(end.exit_code));
         }
     }
 
@@ -109,9 +123,7 @@ impl Container {
 
 /// A container as its pod's status in the API has it; `None` when that says nothing of it.
 pub(crate) fn from_status(status: &Value, name: &str, config: &NodeConfig) -> Option<ContainerCheckpoint> {
-    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
-    let found = lists.into_iter().flat_map(|list| status[list].as_array().into_iter().flatten());
-    let status = found.into_iter().find(|status| status["name"] == *name)?;
+    let status = status_of(status, name)?;
     let restarts = u32::try_from(status["restartCount"].as_u64()?).ok()?;
     let time = |value: &Value| value.as_str().and_then(|text| Timestamp::parse(text).ok());
     let end = |state: &Value, instance: u32| {
@@ -151,6 +163,11 @@ pub(crate) fn from_status(status: &Value, name: &str, config: &NodeConfig) -> Op
         started: status["started"] == true,
         ready: status["ready"] == true,
     })
+}
+
+fn status_of<'a>(status: &'a Value, name: &str) -> Option<&'a Value> {
+    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
+    lists.into_iter().flat_map(|list| status[list].as_array().into_iter().flatten()).find(|own| own["name"] == *name)
 }
 
 /// What ran a container, by its status.

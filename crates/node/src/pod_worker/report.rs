@@ -10,7 +10,7 @@ use super::setup::Sandbox;
 use super::{Context, PodWorker, Step};
 use crate::RequestId;
 use crate::context::Purpose;
-use crate::status::{Condition, StatusParts};
+use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 
 /// The waits between tries to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
@@ -113,7 +113,9 @@ impl PodWorker {
             address: self.address,
             started_at: self.started_at,
             sandboxed: self.sandbox == Sandbox::Ready,
-            initialized: self.initialized,
+            initialized: self.initialized || self.initializes_again(),
+            resize_pending: self.resize.pending.as_ref(),
+            restarting: self.restart.has_happened.then_some(self.restart.until.is_some()),
             ended: self.step == Step::Ended,
             verdict: self.verdict.as_ref(),
         }
@@ -125,7 +127,17 @@ impl PodWorker {
 
     fn send_status(&mut self, status: Value, context: &mut Context<'_>) {
         let user = UserInfo::node(&context.shared.config.name);
-        let patch = json!({"metadata": {"uid": self.pod.uid.as_str()}, "status": status});
+        let mut patch = json!({"metadata": {"uid": self.pod.uid.as_str()}, "status": status});
+        // Conditions merge by type, so a condition goes only by a directive. A pod of the first generation was never resized.
+        if self.pod.metadata.generation > 1
+            && let Some(Value::Array(conditions)) = patch["status"].get_mut("conditions")
+        {
+            for kind in RESIZE_CONDITIONS {
+                if conditions.iter().all(|condition| condition["type"] != kind) {
+                    conditions.push(json!({"type": kind, "$patch": "delete"}));
+                }
+            }
+        }
         let request = Request::new(Method::Patch, format!("{}/status", self.path()), user)
             .content_type("application/strategic-merge-patch+json")
             .json(patch);

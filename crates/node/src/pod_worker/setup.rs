@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_base::Instant;
+use coracle_base::{Backoff, Instant};
 use serde_json::Value;
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
@@ -18,6 +18,8 @@ use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo, resolver};
 
 /// How long to wait before a sandbox, a volume or an address is tried again.
 const RETRY: Duration = Duration::from_secs(10);
+/// The longest wait between pulls of an image volume, as for a container's image.
+const PULL_RETRY_MAX: Duration = Duration::from_mins(5);
 
 /// The pod's sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub(super) struct VolumeState {
     written: bool,
     /// When to try again what the runtime refused.
     retry: Option<Instant>,
+    /// The waits between failed pulls of an image volume.
+    backoff: Backoff,
 }
 
 impl PodWorker {
@@ -241,6 +245,7 @@ impl PodWorker {
                 continue;
             }
             let written = known.is_some_and(|known| known.written);
+            let backoff = known.map_or_else(|| Backoff::new(RETRY, PULL_RETRY_MAX), |known| known.backoff);
             match &wanted {
                 Ok(source) => context.command(RuntimeCommand::WriteVolume {
                     pod: pod.uid.clone(),
@@ -249,7 +254,7 @@ impl PodWorker {
                 }),
                 Err(why) => self.mount_failed(&volume.name, why, context),
             }
-            self.volumes.insert(volume.name.clone(), VolumeState { wanted, written, retry: None });
+            self.volumes.insert(volume.name.clone(), VolumeState { wanted, written, retry: None, backoff });
         }
     }
 
@@ -261,10 +266,19 @@ impl PodWorker {
     /// A volume is there, or why not.
     pub(crate) fn volume_written(&mut self, name: &str, result: Result<(), String>, context: &mut Context<'_>) {
         let Some(volume) = self.volumes.get_mut(name) else { return };
+        let is_image = matches!(volume.wanted, Ok(VolumeSource::Image { .. }));
+        if is_image {
+            let failure = result.as_ref().err().map(|why| (reasons::ERR_IMAGE_PULL, format!("volume {name:?}: {why}")));
+            for container in self.containers.iter_mut().filter(|container| container.instance.is_none()) {
+                if container.spec.volume_mounts.iter().flatten().any(|mount| mount.name == name) {
+                    container.waiting.clone_from(&failure);
+                }
+            }
+        }
         match result {
             Ok(()) => volume.written = true,
             Err(why) => {
-                volume.retry = Some(context.now.mono + RETRY);
+                volume.retry = Some(context.now.mono + if is_image { volume.backoff.next_wait() } else { RETRY });
                 self.mount_failed(name, &why, context);
             }
         }

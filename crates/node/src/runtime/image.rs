@@ -21,6 +21,20 @@ pub enum PullPolicy {
     Never,
 }
 
+impl PullPolicy {
+    /// Reads a policy, with the API server's default for the image where it is absent.
+    pub(crate) fn of(text: Option<&str>, image: &str) -> Self {
+        let last = image.rsplit('/').next().unwrap_or(image);
+        let floats = !image.contains('@') && last.split_once(':').is_none_or(|(_, tag)| tag == "latest");
+        match text {
+            Some("Never") => Self::Never,
+            Some("Always") => Self::Always,
+            None if floats => Self::Always,
+            _ => Self::IfNotPresent,
+        }
+    }
+}
+
 /// A user of a registry.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Login {
@@ -103,6 +117,16 @@ pub enum ImageError {
 }
 
 impl ImageError {
+    /// The failure as a sentence about an image.
+    pub fn sentence(self, image: &str) -> String {
+        match self {
+            Self::NeverPull => format!("image {image:?} is not present with pull policy of Never"),
+            Self::InvalidName(why) | Self::Pull(why) | Self::OtherKind(_, why) => {
+                format!("failed to pull image {image:?}: {why}")
+            }
+        }
+    }
+
     /// The error for a WebAssembly image that is not in the node's store, where nothing fetches it.
     pub fn not_stored(image: &str, policy: PullPolicy) -> Self {
         match policy {

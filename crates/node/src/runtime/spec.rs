@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use serde::{Deserialize, Serialize};
 
-use super::ContainerId;
+use super::{ContainerId, Login, PullPolicy};
 
 /// What makes a pod's sandbox and runs its containers: one of a node's runtimes.
 ///
@@ -156,6 +156,15 @@ pub enum VolumeSource {
     },
     /// Exactly these files, replaced as a whole whenever the command is given again.
     Files(Vec<VolumeFile>),
+    /// The files of an image, read-only. The runtime pulls the image once for the pod, and a later command changes nothing.
+    Image {
+        /// The image as the pod names it.
+        reference: String,
+        /// Whether the node's own copy will do.
+        policy: PullPolicy,
+        /// The registry's users to try, in order.
+        logins: Vec<Login>,
+    },
 }
 
 /// A volume in a container.
@@ -254,6 +263,38 @@ pub struct Limits {
     pub oom_score_adjust: i16,
     /// The most processes and threads.
     pub processes: Option<u32>,
+    /// The limits on the sum of the pod's containers. The runtime keeps those of the latest command for the whole pod.
+    pub shared: SharedLimits,
+}
+
+/// `spec.resources.limits` of a pod whose containers run side by side. `None` is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedLimits {
+    /// Bytes of memory.
+    pub memory: Option<u64>,
+    /// Thousandths of a core.
+    pub cpu_millis: Option<u64>,
+}
+
+impl SharedLimits {
+    /// Whether the pod has any such limit.
+    pub fn are_set(self) -> bool {
+        self != Self::default()
+    }
+}
+
+/// Checks a new memory limit of the `"container"` or the `"pod"` against the bytes in use.
+///
+/// # Errors
+///
+/// The kubelet's sentence, if the limit would end a running program.
+pub fn check_memory_limit(subject: &str, limit: Option<u64>, used: u64) -> Result<(), String> {
+    match limit {
+        Some(limit) if limit < used => {
+            Err(format!("attempting to set {subject} memory limit ({limit}) below current usage ({used})"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// What a container is to its pod. Programs know by themselves whether they end; a runtime that only pretends to run them goes by this.

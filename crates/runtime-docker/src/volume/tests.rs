@@ -148,3 +148,10 @@ fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
     let refused = resolve(&mount("m", Some("a")), memory(None, false), None).unwrap_err();
     assert!(refused.contains("\"m\"") && refused.contains("Docker Engine 26"), "{refused}");
 }
+
+#[test]
+fn a_link_in_an_image_does_not_mount_files_of_the_node() {
+    let volume = tempfile::tempdir().unwrap();
+    symlink("/etc", volume.path().join("link")).unwrap();
+    assert_eq!(given_file(volume.path(), "link").unwrap_err(), "subPath \"link\" is outside of its volume");
+}

@@ -143,6 +143,35 @@ fn pods_go_where_the_most_is_free() {
 }
 
 #[test]
+fn a_pod_that_restarts_all_containers_needs_a_node_that_declares_the_feature() {
+    let mut c = Cluster::new();
+    c.node("a", json!({}));
+    c.pod("p", json!({"containers": [{"name": "c", "restartPolicyRules": [{"action": "RestartAllContainers"}]}]}));
+    assert!(c.schedule()[0].contains("1 node(s) didn't match Pod's required features."));
+    c.node("a", json!({"status": {"declaredFeatures": ["RestartAllContainersOnContainerExits"]}}));
+    c.now = c.now.after(Duration::from_secs(10));
+    assert_eq!(c.schedule(), ["p -> a"]);
+}
+
+#[test]
+fn a_shrinking_pod_holds_its_room_until_its_node_reports_the_new_size() {
+    let mut c = Cluster::new();
+    c.node("a", json!({}));
+    let of = |cpu: &str| json!([{"name": "c", "resources": {"requests": {"cpu": cpu}}}]);
+    let shrunk = |actual: &str| {
+        json!({"metadata": {"name": "big", "namespace": "default", "uid": "big", "generation": 2},
+            "spec": {"nodeName": "a", "containers": of("1")},
+            "status": {"phase": "Running", "containerStatuses": of(actual)}})
+    };
+    c.put(&pod_key("big"), &shrunk("4"));
+    c.pod("p", json!({}));
+    assert!(c.schedule()[0].contains("Insufficient cpu"));
+    c.put(&pod_key("big"), &shrunk("1"));
+    c.now = c.now.after(Duration::from_secs(10));
+    assert_eq!(c.schedule(), ["p -> a"]);
+}
+
+#[test]
 fn without_nodes_the_pod_is_told_so() {
     let mut c = Cluster::new();
     c.pod("p", json!({}));

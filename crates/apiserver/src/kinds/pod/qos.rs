@@ -5,12 +5,11 @@
 use std::collections::BTreeMap;
 
 use coracle_api::Quantity;
+use coracle_api::pod::{self, Amounts};
 use serde_json::Value;
 
-use super::super::value::{entries, items, text};
+use super::super::value::{entries, items};
 use crate::validation::resources::{quantity, quantity_text};
-
-type Amounts = BTreeMap<String, Quantity>;
 
 /// `Guaranteed`, `Burstable` or `BestEffort`; only processor and memory count.
 pub(super) fn class_of(spec: &Value) -> &'static str {
@@ -39,22 +38,10 @@ pub(super) fn class_of(spec: &Value) -> &'static str {
 pub(super) fn requested_by_containers(spec: &Value) -> BTreeMap<String, Value> {
     // A sum is written in the form of the first amount in it: `64Mi` and `1Gi` make `1088Mi`.
     let mut forms = BTreeMap::<String, String>::new();
-    let mut total = BTreeMap::<String, Quantity>::new();
-    let mut add_all = |container: &Value| {
-        for (name, amount) in entries(&container["resources"], "requests") {
-            forms.entry(name.clone()).or_insert_with(|| quantity_text(amount));
-            let sum = total.entry(name.clone()).or_default();
-            *sum = sum.plus(quantity(amount).unwrap_or_default());
-        }
-    };
-    items(spec, "containers").iter().for_each(&mut add_all);
-    let (sidecars, init): (Vec<_>, Vec<_>) =
-        items(spec, "initContainers").iter().partition(|container| text(container, "restartPolicy") == "Always");
-    sidecars.into_iter().for_each(&mut add_all);
-    for (name, amount) in init.iter().flat_map(|container| entries(&container["resources"], "requests")) {
-        let most = total.entry(name.clone()).or_default();
-        *most = Quantity::max(*most, quantity(amount).unwrap_or_default());
+    for (name, amount) in pod::containers(spec).flat_map(|container| entries(&container["resources"], "requests")) {
+        forms.entry(name.clone()).or_insert_with(|| quantity_text(amount));
     }
+    let total = pod::of_containers(spec, "requests");
     let written = |name: &String, amount: Quantity| {
         let bytes = amount.units();
         let is_binary = forms.get(name).is_some_and(|form| form.ends_with('i')) && bytes % 1024 == 0;

@@ -1,5 +1,6 @@
 //! What may change in a pod, and what may not.
 
+use coracle_api::pod;
 use serde_json::Value;
 
 use super::super::value::{items, items_mut, restore, set, text};
@@ -156,6 +157,9 @@ pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
 
 /// A container that is not to be restarted stays ended.
 fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    if pod::may_restart_all(&old["spec"]) {
+        return;
+    }
     let ended = |container: &Value| !container["state"]["terminated"].is_null();
     for (index, was) in items(&old["status"], "containerStatuses").iter().enumerate() {
         let name = text(was, "name");
@@ -164,28 +168,22 @@ fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
         if !ended(was) || ended(&is) {
             continue;
         }
-        let own = find(items(&old["spec"], "containers")).map(|c| text(&c, "restartPolicy").to_owned());
-        let own = own.filter(|policy| !policy.is_empty());
-        let policy = own.unwrap_or_else(|| text(&old["spec"], "restartPolicy").to_owned());
-        let failed = was["state"]["terminated"]["exitCode"].as_i64().unwrap_or(0) != 0;
-        if policy == "Never" || (policy == "OnFailure" && !failed) {
+        let own = find(items(&old["spec"], "containers")).unwrap_or_default();
+        let policy = own["restartPolicy"].as_str().unwrap_or_else(|| text(&old["spec"], "restartPolicy"));
+        let code = was["state"]["terminated"]["exitCode"].as_i64().unwrap_or(0);
+        let stays = policy == "Never" || (policy == "OnFailure" && code == 0);
+        if stays && pod::restart_action(&own["restartPolicyRules"], code).is_none() {
             causes.forbidden(&path.index(index).child("state"), "may not be transitioned to non-terminated state");
         }
     }
 }
 
-/// Of a change through `/resize` only the resources of the containers stand.
-pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
-    let asked = object["spec"].clone();
+/// Discards a write, so that a subresource can add its own fields. The right to a subresource must not change labels or owners.
+pub(super) fn restore_all(object: &mut Value, old: &Value) {
     restore(object, old, "spec");
     restore(object, old, "status");
-    for list in ["containers", "initContainers"] {
-        for container in items_mut(&mut object["spec"], list) {
-            let name = text(container, "name").to_owned();
-            if let Some(asked) = items(&asked, list).iter().find(|asked| text(asked, "name") == name) {
-                restore(container, asked, "resources");
-            }
-        }
+    for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
+        restore(&mut object["metadata"], &old["metadata"], field);
     }
 }
 

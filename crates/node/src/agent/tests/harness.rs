@@ -404,6 +404,7 @@ impl Harness {
             RuntimeCommand::CreateContainer(spec) => {
                 self.specs.insert(spec.id.container.clone(), (**spec).clone());
             }
+            RuntimeCommand::ResizeContainer(id, limits) => self.specs.get_mut(&id.container).unwrap().limits = *limits,
             RuntimeCommand::CreateSandbox(sandbox) => {
                 self.sandboxes.push(sandbox.clone());
                 if self.sandboxes_wait {
@@ -563,6 +564,11 @@ impl Harness {
 
     pub(super) fn env(&self, container: &str) -> Vec<String> {
         self.specs[container].env.iter().map(|(name, value)| format!("{name}={value}")).collect()
+    }
+
+    /// The limits that the runtime was last given for a container.
+    pub(super) fn limits(&self, container: &str) -> crate::runtime::Limits {
+        self.specs[container].limits
     }
 
     pub(super) fn args(&self, container: &str) -> Vec<String> {

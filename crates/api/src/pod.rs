@@ -1,0 +1,118 @@
+//! Facts about a pod's spec that the API server, the scheduler and the node must agree on.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::Quantity;
+
+/// The entry of a node's `status.declaredFeatures` for the restart action `RestartAllContainers`.
+pub const FEATURE_RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
+/// The entry for a resize of `spec.resources`.
+pub const FEATURE_RESIZE_POD: &str = "InPlacePodLevelResourcesVerticalScaling";
+/// The entry for a resize of an init container that is no sidecar.
+pub const FEATURE_RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
+
+/// The lists of a spec whose containers have resources, each with the list of their statuses.
+pub const CONTAINER_LISTS: [(&str, &str); 2] =
+    [("initContainers", "initContainerStatuses"), ("containers", "containerStatuses")];
+
+/// The resources that a resize may change.
+pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
+
+/// Amounts by the name of their resource.
+pub type Amounts = BTreeMap<String, Quantity>;
+
+/// The init containers of a spec, then its main containers.
+pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
+    CONTAINER_LISTS.into_iter().flat_map(|(list, _)| items(&spec[list]))
+}
+
+/// The amount in a JSON string or number; `None` for every other value.
+pub fn quantity(value: &Value) -> Option<Quantity> {
+    match value {
+        Value::String(text) => text.parse().ok(),
+        Value::Number(number) => number.to_string().parse().ok(),
+        _ => None,
+    }
+}
+
+/// The room that a pod takes on its node: `spec.resources` or else its containers' requests, and its overhead.
+pub fn requests(spec: &Value) -> Amounts {
+    let mut sum = of_containers(spec, "requests");
+    sum.extend(amounts(&spec["resources"]["requests"]));
+    combine(&mut sum, amounts(&spec["overhead"]), Quantity::plus);
+    sum
+}
+
+/// The highest sum of `requests` or `limits` over the containers that run at one time.
+///
+/// Source: <https://kubernetes.io/docs/concepts/workloads/pods/sidecar-containers/#resource-sharing-within-containers>.
+pub fn of_containers(spec: &Value, list: &str) -> Amounts {
+    let (mut running, mut peak) = (Amounts::new(), Amounts::new());
+    for container in items(&spec["initContainers"]) {
+        let mut own = amounts(&container["resources"][list]);
+        if container["restartPolicy"] == "Always" {
+            combine(&mut running, own, Quantity::plus);
+            continue;
+        }
+        // The final sum covers the sidecars' other resources. A pass over them for each container would be quadratic.
+        for (name, amount) in &mut own {
+            *amount = amount.plus(running.get(name).copied().unwrap_or_default());
+        }
+        combine(&mut peak, own, Quantity::max);
+    }
+    for container in items(&spec["containers"]) {
+        combine(&mut running, amounts(&container["resources"][list]), Quantity::plus);
+    }
+    combine(&mut running, peak, Quantity::max);
+    running
+}
+
+fn amounts(list: &Value) -> Amounts {
+    let entries = list.as_object().into_iter().flatten();
+    entries.map(|(name, amount)| (name.clone(), quantity(amount).unwrap_or_default())).collect()
+}
+
+fn combine(into: &mut Amounts, other: Amounts, with: fn(Quantity, Quantity) -> Quantity) {
+    for (name, amount) in other {
+        let own = into.entry(name).or_default();
+        *own = with(*own, amount);
+    }
+}
+
+/// The action of a restart rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestartAction {
+    /// `Restart`: the container starts again.
+    Container,
+    /// `RestartAllContainers`: the pod begins again with its first init container.
+    AllContainers,
+}
+
+/// The action of the first of a container's `restartPolicyRules` that matches an exit code; `None`: its policy decides.
+pub fn restart_action(rules: &Value, exit_code: i64) -> Option<RestartAction> {
+    let rule = items(rules).find(|rule| {
+        let codes = &rule["exitCodes"];
+        items(&codes["values"]).any(|code| *code == exit_code) != (codes["operator"] == "NotIn")
+    })?;
+    Some(if restarts_all(rule) { RestartAction::AllContainers } else { RestartAction::Container })
+}
+
+/// Whether a spec has a rule that needs [`FEATURE_RESTART_ALL`].
+pub fn may_restart_all(spec: &Value) -> bool {
+    containers(spec).flat_map(|container| items(&container["restartPolicyRules"])).any(restarts_all)
+}
+
+fn restarts_all(rule: &Value) -> bool {
+    rule["action"] == "RestartAllContainers"
+}
+
+/// Whether a Node declares a feature.
+pub fn is_declared(node: &Value, feature: &str) -> bool {
+    items(&node["status"]["declaredFeatures"]).any(|declared| declared == feature)
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}

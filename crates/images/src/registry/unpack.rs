@@ -1,0 +1,226 @@
+//! Unpacks the layers of an image into one folder. Layers are hostile: no entry may write or remove a file outside of that folder.
+//!
+//! Source: <https://github.com/opencontainers/image-spec/blob/main/layer.md#applying-changesets>.
+
+use std::cell::Cell;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek as _};
+use std::path::{Component, Path, PathBuf};
+
+use oci_client::manifest::OciDescriptor;
+use tar::{Archive, Entry, EntryType};
+use tempfile::TempDir;
+
+use super::layer::decompressed;
+
+/// The most bytes of all layers when unpacked. Each level of each path counts as a block, which bounds the number of files.
+const BYTES_MAX: u64 = 4 << 30;
+const BLOCK_BYTES: u64 = 4_096;
+/// The most bytes between the contents of two entries. The library reads long names into memory.
+const HEADER_BYTES_MAX: u64 = 1 << 20;
+/// The most levels of a path, because removal is recursive.
+const LEVELS_MAX: usize = 64;
+/// Docker's own bound.
+const LAYERS_MAX: usize = 128;
+/// The annotation with the file name of an artifact's layer.
+const TITLE: &str = "org.opencontainers.image.title";
+
+/// The files of the layers so far. Dropping it removes them.
+pub(super) struct Tree {
+    top: TempDir,
+    bytes: u64,
+}
+
+impl Tree {
+    pub(super) fn new(parent: &Path, layers: usize) -> io::Result<Self> {
+        if layers > LAYERS_MAX {
+            return Err(io::Error::other(format!("an image may have at most {LAYERS_MAX} layers")));
+        }
+        Ok(Self { top: tempfile::tempdir_in(parent)?, bytes: 0 })
+    }
+
+    /// Applies the next layer. A layer that is no archive becomes one file, named by its title or else its digest.
+    pub(super) fn add(&mut self, descriptor: &OciDescriptor, mut layer: &File) -> io::Result<()> {
+        let title = descriptor.annotations.as_ref().and_then(|annotations| annotations.get(TITLE));
+        // ORAS gives plain files the media type of an uncompressed archive.
+        let is_file = title.is_some() && descriptor.media_type == "application/vnd.oci.image.layer.v1.tar";
+        if is_file || !descriptor.media_type.contains("tar") {
+            let path = PathBuf::from(title.cloned().unwrap_or_else(|| descriptor.digest.replace(':', "-")));
+            self.charge(&path, layer.metadata()?.len())?;
+            let place = self.place(&path)?;
+            remove(&place)?;
+            layer.rewind()?;
+            return io::copy(&mut layer, &mut File::create_new(place)?).map(drop);
+        }
+        // A whiteout hides only lower layers, wherever it stands in its own.
+        each_entry(layer, |path, entry| self.charge(path, entry.size()).and_then(|()| self.hide(path)))?;
+        each_entry(layer, |path, entry| if hidden_by(path).is_some() { Ok(()) } else { self.write(path, entry) })
+    }
+
+    pub(super) fn move_to(self, folder: &Path) -> io::Result<()> {
+        fs::create_dir_all(folder.parent().unwrap_or(folder))?;
+        fs::rename(self.top.path(), folder)
+    }
+
+    fn charge(&mut self, path: &Path, size: u64) -> io::Result<()> {
+        let blocks = path.components().count().max(1) as u64;
+        self.bytes = self.bytes.saturating_add(size).saturating_add(blocks * BLOCK_BYTES);
+        if self.bytes > BYTES_MAX {
+            return Err(io::Error::other(format!("an image volume may have at most {BYTES_MAX} bytes")));
+        }
+        Ok(())
+    }
+
+    /// The place of an entry. Every level above it is a real folder afterwards, so no later step follows a link.
+    fn place(&self, path: &Path) -> io::Result<PathBuf> {
+        let mut place = self.top.path().to_owned();
+        for (level, part) in path.components().enumerate() {
+            match part {
+                Component::CurDir | Component::RootDir => {}
+                Component::Normal(name) if level < LEVELS_MAX => {
+                    make_folder(&place)?;
+                    place.push(name);
+                }
+                _ => return Err(io::Error::other(format!("a path has \"..\" or more than {LEVELS_MAX} levels"))),
+            }
+        }
+        if place == self.top.path() { Err(io::Error::other("a file has no name")) } else { Ok(place) }
+    }
+
+    fn hide(&self, path: &Path) -> io::Result<()> {
+        match hidden_by(path) {
+            None => Ok(()),
+            Some(".wh..opq") => {
+                let mut folder = self.place(path)?;
+                folder.pop();
+                fs::read_dir(folder)?.try_for_each(|entry| remove(&entry?.path()))
+            }
+            Some(name) => remove(&self.place(&path.with_file_name(name))?),
+        }
+    }
+
+    /// Guests see neither owners nor modes nor devices, so those are left out.
+    fn write(&self, path: &Path, entry: &mut Entry<'_, Metered<'_>>) -> io::Result<()> {
+        let kind = entry.header().entry_type();
+        if kind.is_pax_global_extensions() || (kind.is_dir() && path.file_name().is_none()) {
+            return Ok(());
+        }
+        let target = entry.link_name()?.unwrap_or_default().into_owned();
+        let source = kind.is_hard_link().then(|| self.place(&target)).transpose()?;
+        let place = self.place(path)?;
+        if kind.is_dir() {
+            return make_folder(&place);
+        }
+        remove(&place)?;
+        match (kind, source) {
+            (_, Some(source)) if fs::symlink_metadata(&source)?.is_file() => fs::hard_link(source, place),
+            (EntryType::Symlink, _) => entry.unpack(place).map(drop),
+            (EntryType::Regular | EntryType::GNUSparse, _) => io::copy(entry, &mut File::create_new(place)?).map(drop),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The name that a whiteout hides.
+fn hidden_by(path: &Path) -> Option<&str> {
+    path.file_name()?.to_str()?.strip_prefix(".wh.")
+}
+
+fn make_folder(place: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(place).is_ok_and(|found| found.is_dir()) {
+        return Ok(());
+    }
+    remove(place)?;
+    fs::create_dir(place)
+}
+
+fn remove(place: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(place) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(place),
+        Ok(_) => fs::remove_file(place),
+        Err(_) => Ok(()),
+    }
+}
+
+/// A reader that fails when its allowance is used up.
+struct Metered<'a> {
+    inner: Box<dyn Read + 'a>,
+    allowance: &'a Cell<u64>,
+}
+
+impl Read for Metered<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        let left = self.allowance.get().checked_sub(count as u64);
+        self.allowance.set(left.ok_or_else(|| io::Error::other("a header of the archive is too large"))?);
+        Ok(count)
+    }
+}
+
+fn each_entry(
+    layer: &File,
+    mut visit: impl FnMut(&Path, &mut Entry<'_, Metered<'_>>) -> io::Result<()>,
+) -> io::Result<()> {
+    let allowance = Cell::new(HEADER_BYTES_MAX);
+    let mut archive = Archive::new(Metered { inner: decompressed(layer)?, allowance: &allowance });
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        allowance.set(entry.size());
+        let path = entry.path()?.into_owned();
+        visit(&path, &mut entry)?;
+        io::copy(&mut entry, &mut io::sink())?;
+        allowance.set(HEADER_BYTES_MAX);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds a layer of files with their contents. Contents that begin with `/` make a link.
+    fn add(tree: &mut Tree, entries: &[(&str, &str)]) -> io::Result<()> {
+        let mut layer = tar::Builder::new(tempfile::tempfile()?);
+        for (path, text) in entries {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(0);
+            if text.starts_with('/') {
+                header.set_entry_type(EntryType::Symlink);
+                layer.append_link(&mut header, path, text)?;
+            } else {
+                header.set_size(text.len() as u64);
+                layer.append_data(&mut header, path, text.as_bytes())?;
+            }
+        }
+        let descriptor = OciDescriptor { media_type: "tar".into(), ..OciDescriptor::default() };
+        tree.add(&descriptor, &layer.into_inner()?)
+    }
+
+    #[test]
+    fn a_layer_replaces_and_hides_the_files_of_lower_layers() {
+        let parent = tempfile::tempdir().unwrap();
+        let mut tree = Tree::new(parent.path(), 2).unwrap();
+        add(&mut tree, &[("kept", "1"), ("changed", "1"), ("gone", "1"), ("dir/old", "1")]).unwrap();
+        add(&mut tree, &[("changed", "2"), (".wh.gone", ""), ("dir/new", "2"), ("dir/.wh..wh..opq", "")]).unwrap();
+        let read = |path| fs::read_to_string(tree.top.path().join(path)).unwrap_or_else(|_| "-".into());
+        assert_eq!(
+            ["kept", "changed", "gone", ".wh.gone", "dir/old", "dir/new"].map(read),
+            ["1", "2", "-", "-", "-", "2"]
+        );
+    }
+
+    #[test]
+    fn a_hostile_layer_reaches_nothing_outside_of_its_folder() {
+        let parent = tempfile::tempdir().unwrap();
+        let (outside, secret) = (parent.path().to_str().unwrap(), parent.path().join("secret"));
+        fs::write(&secret, "own").unwrap();
+        let mut tree = Tree::new(parent.path(), 1).unwrap();
+        for path in ["link/secret", "link/.wh.secret", "link/.wh..wh..opq"] {
+            add(&mut tree, &[("link", outside)]).unwrap();
+            add(&mut tree, &[(path, "theirs")]).unwrap();
+        }
+        assert!(add(&mut tree, &[(".wh...", "")]).is_err());
+        assert!(add(&mut tree, &[(&"a".repeat(2 << 20), "")]).unwrap_err().to_string().contains("too large"));
+        assert_eq!(fs::read_to_string(secret).unwrap(), "own");
+    }
+}

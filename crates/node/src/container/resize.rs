@@ -1,0 +1,115 @@
+//! Brings a running container to its allocated size: in place, or by a restart where its `resizePolicy` asks for one.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use coracle_base::Instant;
+
+use super::{Container, ContainerSpecView, Context, EventType, PodView, Step, StopReason, reasons, spec_value};
+use crate::runtime::{ContainerId, RuntimeCommand};
+use crate::size::Size;
+
+/// The wait after the runtime refused a size. A program may give memory back meanwhile.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// The state of an instance that does not have the allocated size.
+#[derive(Debug)]
+pub(super) struct Resizing {
+    applied: Size,
+    /// The size of the command without an answer.
+    sent: Option<Size>,
+    error: Option<String>,
+    pub(super) retry: Option<Instant>,
+}
+
+impl Container {
+    /// The size that the node has allocated.
+    pub(crate) fn allocated(&self, pod: &PodView) -> Size {
+        Size::of(spec_value(pod, self.role, self.name()), &pod.value["spec"])
+    }
+
+    /// The size of the instance, while it differs from the allocated size.
+    pub(crate) fn applied(&self) -> Option<&Size> {
+        self.resizing.as_ref().map(|resizing| &resizing.applied)
+    }
+
+    pub(crate) fn is_resizing(&self) -> bool {
+        self.resizing.is_some()
+    }
+
+    /// The runtime's last reason to refuse the allocated size.
+    pub(crate) fn resize_error(&self) -> Option<&str> {
+        self.resizing.as_ref()?.error.as_deref()
+    }
+
+    /// Notes a size that the instance has, unless a resize is under way.
+    pub(super) fn resize_from(&mut self, applied: Size) -> &mut Resizing {
+        self.resizing.get_or_insert_with(|| Box::new(Resizing { applied, sent: None, error: None, retry: None }))
+    }
+
+    /// The node allocated the size of `pod` in place of that of `before`.
+    pub(crate) fn allocate(&mut self, spec: &ContainerSpecView, before: &PodView, pod: &PodView) {
+        let old = self.allocated(before);
+        self.spec.resources.clone_from(&spec.resources);
+        if old == self.allocated(pod) {
+            return;
+        }
+        // The new size may be the cure of a crash loop.
+        self.crash_loop.restart();
+        match self.step {
+            Step::BackOff { .. } | Step::CreateBackOff { .. } => self.step = Step::Idle,
+            Step::Creating { .. } | Step::Starting | Step::Running => {
+                let resizing = self.resize_from(old);
+                (resizing.error, resizing.retry) = (None, None);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn advance_resize(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
+        let now = context.now.mono;
+        let is_due = |resizing: &Resizing| resizing.sent.is_none() && resizing.retry.is_none_or(|retry| retry <= now);
+        if self.is_stopping() || !self.resizing.as_deref().is_some_and(is_due) {
+            return;
+        }
+        let (wanted, own) = (self.allocated(pod), spec_value(pod, self.role, self.name()));
+        let (Some(id), Some(resizing)) = (self.id(pod), &mut self.resizing) else { return };
+        resizing.retry = None;
+        let restarts = own["resizePolicy"].as_array().into_iter().flatten().any(|policy| {
+            let resource = policy["resourceName"].as_str().unwrap_or_default();
+            policy["restartPolicy"] == "RestartContainer" && resizing.applied.range(resource) != wanted.range(resource)
+        });
+        if resizing.applied == wanted {
+            self.resizing = None;
+        } else if restarts {
+            let message = format!("Container {} resize requires restart", self.name());
+            self.stop(pod, address, StopReason::Changed, pod.grace(), message, context);
+        } else {
+            context.command(RuntimeCommand::ResizeContainer(id, wanted.limits(pod, &context.shared.config)));
+            resizing.sent = Some(wanted);
+        }
+    }
+
+    /// The runtime changed the limits, or says why not.
+    pub(crate) fn resized(
+        &mut self,
+        pod: &PodView,
+        id: &ContainerId,
+        result: Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
+        let Some(resizing) = self.resizing.as_mut().filter(|_| self.instance == Some(id.instance)) else { return };
+        let Some(sent) = resizing.sent.take() else { return };
+        match result {
+            Ok(()) => (resizing.applied, resizing.error) = (sent, None),
+            Err(why) => {
+                resizing.retry = Some(context.now.mono + RETRY);
+                // The first sentence stays: the bytes in use differ at each try, and each new text would be a write.
+                if resizing.error.is_none() {
+                    resizing.error = Some(why.clone());
+                    self.event(pod, context, EventType::Warning, reasons::RESIZE_ERROR, why);
+                }
+            }
+        }
+    }
+}

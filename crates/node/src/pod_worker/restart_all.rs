@@ -1,0 +1,58 @@
+//! The restart action `RestartAllContainers`: the pod begins again with its first init container, and keeps its sandbox and volumes.
+//!
+//! Source: <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#restart-all-containers>.
+
+use std::time::Duration;
+
+use coracle_base::Instant;
+
+use super::{Context, EventType, PodWorker, Role, Step, reasons};
+use crate::restart::CrashLoop;
+
+/// The state of a pod's restarts.
+#[derive(Debug)]
+pub(super) struct RestartAll {
+    /// WebAssembly starts within a millisecond, so a pod without a back-off would take a whole core.
+    crash_loop: CrashLoop,
+    /// While a restart is under way: the earliest time at which the pod begins again.
+    pub(super) until: Option<Instant>,
+    pub(super) has_happened: bool,
+}
+
+impl RestartAll {
+    pub(super) const fn new(wait_max: Duration) -> Self {
+        Self { crash_loop: CrashLoop::new(wait_max), until: None, has_happened: false }
+    }
+}
+
+impl PodWorker {
+    /// Begins or continues a restart; `true` while no container may start.
+    pub(super) fn advance_restart(&mut self, context: &mut Context<'_>) -> bool {
+        let (now, restart) = (context.now.mono, &mut self.restart);
+        for container in &mut self.containers {
+            if std::mem::take(&mut container.restarts_all) && restart.until.is_none() {
+                let until = restart.crash_loop.wait(now).map_or(now, |(until, _)| until);
+                restart.crash_loop.charge(until, now);
+                (restart.until, restart.has_happened) = (Some(until), true);
+                self.initialized = false;
+                let code = container.terminated.as_ref().map_or(0, |end| end.exit_code);
+                let message = format!("Container {} exited with code {code}, all containers restart", container.name());
+                container.event(&self.pod, context, EventType::Normal, reasons::RESTARTING_ALL_CONTAINERS, message);
+            }
+        }
+        let Some(until) = restart.until else { return false };
+        let mut waits = until > now;
+        for container in &mut self.containers {
+            waits |= !container.reset(&self.pod, context);
+        }
+        restart.until = waits.then_some(until);
+        waits
+    }
+
+    /// Whether the pod repeats its init containers after its main containers ran. Its phase does not go back to `Pending`.
+    pub(super) fn initializes_again(&self) -> bool {
+        let ran =
+            || self.containers.iter().any(|container| container.role == Role::Main && container.instance.is_some());
+        self.restart.has_happened && self.step != Step::Ended && ran()
+    }
+}

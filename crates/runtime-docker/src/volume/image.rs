@@ -1,0 +1,105 @@
+//! Image volumes. Docker Engine mounts images only from version 28 on, so the pod gets a copy of the image's files.
+
+use std::io::{self, Seek as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use bollard::Docker;
+use bollard::models::ContainerCreateBody;
+use cap_std::fs::Dir;
+use coracle_api::Uid;
+use coracle_node::runtime::{Login, PullPolicy};
+use futures_util::StreamExt as _;
+use tokio::io::AsyncWriteExt as _;
+
+use super::{Place, at, one_component};
+use crate::engine::sentence;
+use crate::shared::Shared;
+use crate::{images, labels, machine, pod, watch};
+
+/// The most bytes of an image's files. Each pod has its own copy, which no limit of the pod counts.
+const BYTES_MAX: u64 = 16 << 30;
+/// Files and folders that the Engine adds to every container. A folder goes only if the image has nothing in it.
+const ADDED: [&str; 12] = [
+    ".dockerenv",
+    "dev/console",
+    "dev/pts",
+    "dev/shm",
+    "dev",
+    "etc/hostname",
+    "etc/hosts",
+    "etc/mtab",
+    "etc/resolv.conf",
+    "etc",
+    "proc",
+    "sys",
+];
+
+/// Pulls an image and unpacks it for a pod, unless the pod has the volume already.
+pub(crate) async fn make(
+    shared: &Shared,
+    pod: &Uid,
+    volume: &str,
+    image: &str,
+    policy: PullPolicy,
+    logins: Vec<Login>,
+) -> Result<Place, String> {
+    let parent = shared.pod_dir(pod)?.0.join("images");
+    let folder = parent.join(one_component(volume)?);
+    if tokio::fs::try_exists(&folder).await.map_err(at("read", &folder))? {
+        return Ok(Place::Given(folder));
+    }
+    let docker = shared.engine.awaited().await?;
+    let pulled = images::pull(&docker, &shared.fetched, image, policy, logins, || shared.host.logins(image)).await;
+    pulled.map_err(|error| error.sentence(image))?;
+    // The container never starts. The Engine only wants it to have a command.
+    let body = ContainerCreateBody {
+        image: Some(image.into()),
+        entrypoint: Some(vec!["/none".into()]),
+        labels: Some(labels::of_errand(&shared.options.cluster)),
+        ..ContainerCreateBody::default()
+    };
+    let name = format!("coracle_IMAGE_{pod}_{volume}");
+    watch::remove(&docker, &name).await;
+    let id = pod::make(&docker, &name, body).await.map_err(|error| sentence(&error))?;
+    let archive = export(&docker, &id, &parent).await;
+    watch::remove(&docker, &id).await;
+    pod::blocking(move || {
+        archive.and_then(|archive| unpack(archive, &parent, &folder)).map_err(at("unpack the image into", &folder))?;
+        Ok(Place::Given(folder))
+    })
+    .await
+}
+
+/// The files of a container as an archive in a file without a name.
+async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs::File> {
+    tokio::fs::create_dir_all(parent).await?;
+    let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(parent)?);
+    let mut pieces = std::pin::pin!(docker.export_container(id));
+    let mut bytes = 0;
+    while let Some(piece) = pieces.next().await {
+        let piece = piece.map_err(|error| io::Error::other(sentence(&error)))?;
+        bytes += piece.len() as u64;
+        if bytes > BYTES_MAX {
+            return Err(io::Error::other(format!("an image volume may have at most {BYTES_MAX} bytes")));
+        }
+        file.write_all(&piece).await?;
+    }
+    file.flush().await?;
+    Ok(file.into_std().await)
+}
+
+/// The folder appears whole or not at all. The library makes no devices and drops set-user-ID bits.
+fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Result<()> {
+    archive.rewind()?;
+    let fresh = tempfile::tempdir_in(parent)?;
+    let mut archive = tar::Archive::new(io::BufReader::new(archive));
+    archive.set_preserve_ownerships(machine::gives_away());
+    archive.unpack(fresh.path())?;
+    let inside = Dir::open_ambient_dir(fresh.path(), cap_std::ambient_authority())?;
+    for path in ADDED {
+        let _ = inside.remove_file(path).or_else(|_| inside.remove_dir(path));
+    }
+    std::fs::set_permissions(fresh.path(), std::fs::Permissions::from_mode(0o755))?;
+    std::fs::rename(fresh.path(), folder)
+}
