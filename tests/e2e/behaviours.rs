@@ -74,6 +74,9 @@ async fn suite(cluster: &Cluster) {
     a_missing_key_holds_a_container_until_it_is_there(cluster).await;
     an_image_that_cannot_be_had_is_waited_for(cluster).await;
     a_deployment_scales_and_its_pods_go(cluster).await;
+    a_pod_is_resized_in_place_but_not_below_its_use(cluster).await;
+    rules_restart_one_container_or_all_of_them(cluster).await;
+    a_container_waits_for_the_image_of_its_volume(cluster).await;
 }
 
 async fn a_pod_that_ends_is_over_and_says_how(cluster: &Cluster) {
@@ -153,6 +156,66 @@ async fn a_deployment_scales_and_its_pods_go(cluster: &Cluster) {
         all.iter().all(|pod| pod["metadata"]["labels"]["app"] != "web")
     };
     until(cluster, "/api/v1/namespaces/default/pods", "lost those of a deployment of none", is_gone).await;
+}
+
+async fn resize(cluster: &Cluster, name: &str, spec: &Value) {
+    let path = format!("/api/v1/namespaces/default/pods/{name}/resize");
+    let request = Request::new(Method::Patch, path, UserInfo::default());
+    let request = request.content_type("application/strategic-merge-patch+json").json(json!({"spec": spec}));
+    assert_eq!(cluster.request(request).await.failure(), None);
+}
+
+fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
+    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
+}
+
+async fn a_pod_is_resized_in_place_but_not_below_its_use(cluster: &Cluster) {
+    let sized = |memory: &str| {
+        let mut containers = one(RUNS);
+        containers[0]["resources"] = json!({"requests": {"memory": "1Ki"}, "limits": {"memory": memory}});
+        json!({"containers": containers})
+    };
+    let limit = |pod: &Value| main_status(pod)["resources"]["limits"]["memory"].clone();
+    let mut manifest: Value = serde_json::from_str(&pod("resized", &sized("32Mi"))).unwrap();
+    manifest["metadata"]["annotations"] = json!({"kwok.x-k8s.io/usage-memory": "1Mi"});
+    cluster.apply(&manifest.to_string()).await.unwrap();
+    cluster.wait_for("pod/resized", "Ready", PATIENCE).await.unwrap();
+
+    resize(cluster, "resized", &sized("1Ki")).await;
+    let refused = |pod: &Value| condition(pod, "PodResizeInProgress")["reason"] == "Error";
+    let held = until_pod(cluster, "resized", "refused the limit", refused).await;
+    assert!(held["status"].to_string().contains("memory limit (1024) below current usage"), "{held}");
+    assert_eq!(limit(&held), "32Mi");
+
+    resize(cluster, "resized", &sized("64Mi")).await;
+    let grown = until_pod(cluster, "resized", "grew", |pod| limit(pod) == "64Mi").await;
+    assert!(condition(&grown, "PodResizeInProgress").is_null(), "{grown}");
+    assert_eq!([&main_status(&grown)["restartCount"], &grown["status"]["observedGeneration"]], [0, 3]);
+}
+
+async fn rules_restart_one_container_or_all_of_them(cluster: &Cluster) {
+    for (name, action, init_restarts) in [("one", "Restart", 0), ("all", "RestartAllContainers", 1)] {
+        let mut containers = one(FAILS);
+        containers[0]["restartPolicy"] = "Never".into();
+        containers[0]["restartPolicyRules"] =
+            json!([{"action": action, "exitCodes": {"operator": "In", "values": [3]}}]);
+        let sidecar = json!([{"name": "side", "image": RUNS, "restartPolicy": "Always"}]);
+        let spec = json!({"restartPolicy": "Never", "initContainers": sidecar, "containers": containers});
+        cluster.apply(&pod(name, &spec)).await.unwrap();
+        let again = until_pod(cluster, name, "restarted", |pod| main_status(pod)["restartCount"] == 1).await;
+        assert_eq!(again["status"]["initContainerStatuses"][0]["restartCount"], init_restarts, "{again}");
+        assert_eq!(again["status"]["phase"], "Running");
+    }
+}
+
+async fn a_container_waits_for_the_image_of_its_volume(cluster: &Cluster) {
+    let mut containers = one(RUNS);
+    containers[0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    let volumes = json!([{"name": "data", "image": {"reference": ABSENT}}]);
+    cluster.apply(&pod("unmounted", &json!({"containers": containers, "volumes": volumes}))).await.unwrap();
+    until_pod(cluster, "unmounted", "waited", |pod| main_status(pod)["state"]["waiting"]["reason"] == "ErrImagePull")
+        .await;
 }
 
 fn run(builder: ClusterBuilder) {

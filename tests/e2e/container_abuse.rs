@@ -13,7 +13,6 @@ tests! {
     commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone: [Kubectl, Docker],
     a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted: [Kubectl, Docker, Alone],
     volumes_in_memory_outlive_containers_and_have_parts: [Kubectl, Docker],
-    limits_of_a_whole_pod_are_refused_with_their_name: [Kubectl, Docker],
 }
 
 /// What a container's log may take in Docker's folder: two files of 10 MiB, and what is written before the next one is begun.
@@ -210,18 +209,4 @@ fn volumes_in_memory_outlive_containers_and_have_parts() {
         let containers = docker.containers("coracle.dev/pod=parts");
         if volumes.is_empty() && containers.is_empty() { Ok(()) } else { Err((volumes, containers)) }
     });
-}
-
-fn limits_of_a_whole_pod_are_refused_with_their_name() {
-    let setting = Setting::new();
-    let cluster = &setting.cluster;
-    let spec = json!({"resources": {"limits": {"memory": "64Mi"}, "requests": {"memory": "64Mi"}}});
-    create(cluster, &pod("whole", "exec sleep 100000", &spec, &json!({})));
-    let waiting = wait(cluster, "whole", "waits", |status| {
-        container(status)["state"]["waiting"]["reason"] == "CreateContainerConfigError"
-    });
-    assert_eq!(
-        container(&waiting["status"])["state"]["waiting"]["message"],
-        "spec.resources.limits is not supported by this node: it limits each container by itself"
-    );
 }

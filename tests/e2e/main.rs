@@ -36,6 +36,7 @@ mod members;
 mod mixed_pods;
 mod name_service;
 mod network;
+mod pod_features;
 mod pods;
 mod registry;
 mod rollout;
@@ -80,6 +81,7 @@ fn main() -> ExitCode {
         mixed_pods::TESTS,
         name_service::TESTS,
         network::TESTS,
+        pod_features::TESTS,
         pods::TESTS,
         registry::TESTS,
         rollout::TESTS,

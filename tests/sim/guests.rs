@@ -283,6 +283,24 @@ fn an_hour_of_sleep_is_no_time() {
 }
 
 #[test]
+fn containers_share_the_cpu_and_the_memory_of_their_pod() {
+    let mut c = cluster(1);
+    c.image("counts", counts(21));
+    c.image("grows", grows(6));
+    for (image, limits) in [("counts", "cpu: 500m"), ("grows", "memory: 10Mi")] {
+        let containers = format!("[{{name: a, image: {image}}}, {{name: b, image: {image}}}]");
+        let spec = format!("{{restartPolicy: Never, resources: {{limits: {{{limits}}}}}, containers: {containers}}}");
+        c.apply(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: {image}}}\nspec: {spec}"));
+    }
+    // Twice two seconds of a core take eight seconds of half a core.
+    for (wait, phase) in [(8, "Running"), (1, "Succeeded")] {
+        c.advance(secs(wait));
+        assert_eq!(c.get("pod/counts").unwrap()["status"]["phase"], phase);
+    }
+    assert_eq!(c.get("pod/grows").unwrap()["status"].to_string().matches("OOMKilled").count(), 1);
+}
+
+#[test]
 fn instructions_take_time_and_more_of_it_with_less_cpu() {
     let mut c = cluster(1);
     // Twenty-one million instructions are two seconds of a core and a little.

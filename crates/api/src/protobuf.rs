@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use coracle_base::Timestamp;
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, date};
 use serde_json::{Map, Number, Value};
 
 use crate::decode::{DecodeError, Strictness, TypeMeta, decode_value};
@@ -278,8 +279,8 @@ fn value(
         Shape::Number => Number::from_f64(payload.double(name)?).map_or(Value::Null, Value::Number),
         Shape::Quantity => Value::from(quantity(payload.message(name)?)?),
         Shape::IntOrString => int_or_string(payload.message(name)?)?,
-        Shape::Time => time(payload.message(name)?, Timestamp::rfc3339)?,
-        Shape::MicroTime => time(payload.message(name)?, Timestamp::rfc3339_micro)?,
+        Shape::Time => time(payload.message(name)?, 0)?,
+        Shape::MicroTime => time(payload.message(name)?, 6)?,
         Shape::Any => embedded_json(name, payload.message(name)?)?,
         Shape::Object(_) | Shape::ObjectOr(_) if depth >= DEPTH_MAX => return Err(ProtobufError::TooDeep),
         Shape::Object(id) => Value::Object(object(schema, *id, payload.message(name)?, depth + 1)?),
@@ -330,8 +331,8 @@ fn int_or_string(message: &[u8]) -> Result<Value, ProtobufError> {
     Ok(if is_text { Value::from(text) } else { Value::from(number) })
 }
 
-/// A time; an empty message is none.
-fn time(message: &[u8], format: impl Fn(Timestamp) -> String) -> Result<Value, ProtobufError> {
+/// A time with so many digits of a second; an empty message is none.
+fn time(message: &[u8], digits: usize) -> Result<Value, ProtobufError> {
     if message.is_empty() {
         return Ok(Value::Null);
     }
@@ -344,8 +345,10 @@ fn time(message: &[u8], format: impl Fn(Timestamp) -> String) -> Result<Value, P
             _ => {}
         }
     }
-    let all = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
-    Ok(Value::String(format(Timestamp::from_nanos(all))))
+    // Not a `Timestamp`: its nanoseconds span the years 1678 to 2262, and clients send the years 1 and 9999.
+    let since = SignedDuration::from_secs(seconds).saturating_add(SignedDuration::from_nanos(nanos));
+    let time = DateTime::from(date(1970, 1, 1)).saturating_add(since);
+    Ok(Value::String(format!("{time:.digits$}Z")))
 }
 
 /// `RawExtension` and `FieldsV1`: JSON bytes in a message.

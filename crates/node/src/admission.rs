@@ -111,7 +111,7 @@ pub(crate) fn check(
 
 /// Whether a resource is none of Kubernetes' own, so that a node may not know of it: then others manage it, or nobody does, and the node
 /// takes the pod.
-fn is_extended(resource: &str) -> bool {
+pub(crate) fn is_extended(resource: &str) -> bool {
     resource.split_once('/').is_some_and(|(domain, _)| !domain.ends_with("kubernetes.io"))
 }
 

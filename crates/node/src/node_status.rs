@@ -11,6 +11,7 @@ use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revisi
 use coracle_base::{Backoff, Instant, Timestamp};
 use serde_json::{Value, json};
 
+use crate::admission::is_extended;
 use crate::context::{Context, Purpose};
 use crate::runtime::RuntimeKind;
 use crate::{EventRecord, EventType, NodeConfig, Output, reasons};
@@ -61,6 +62,8 @@ pub(crate) struct NodeReport {
     revision: Revision,
     /// How the runtimes are that are not always there.
     runtimes: BTreeMap<RuntimeKind, Result<String, String>>,
+    /// The patch that brings the extended resources of `allocatable` in line with `capacity`, where clients advertise them.
+    advertised: BTreeMap<String, Value>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +83,7 @@ impl Default for NodeReport {
             observed: BTreeMap::new(),
             revision: Revision::default(),
             runtimes: BTreeMap::new(),
+            advertised: BTreeMap::new(),
         }
     }
 }
@@ -202,6 +206,7 @@ impl NodeReport {
             self.registration = Registration::Missing;
             self.acknowledged = None;
             self.observed.clear();
+            self.advertised.clear();
         } else {
             context.shared.node_labels.clone_from(&node.metadata().labels);
             self.observe(&node.value(None));
@@ -223,7 +228,11 @@ impl NodeReport {
         let same = is("Ready", if ready { "True" } else { "False" });
         let unhealthy = |unhealthy| is(CONTAINER_RUNTIME_UNHEALTHY, if unhealthy { "True" } else { "False" });
         let runtimes = self.runtimes.is_empty() || unhealthy(self.runtimes.values().any(Result::is_err));
-        if !same || !runtimes || PRESSURES.iter().any(|(kind, ..)| !is(kind, "False")) {
+        let (capacity, allocatable) = (&node["status"]["capacity"], &node["status"]["allocatable"]);
+        let names = [capacity, allocatable].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+        let differing = names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
+        self.advertised = differing.map(|name| (name.clone(), capacity[name].clone())).collect();
+        if !same || !runtimes || !self.advertised.is_empty() || PRESSURES.iter().any(|(kind, ..)| !is(kind, "False")) {
             self.acknowledged = None;
         }
     }
@@ -321,6 +330,10 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     for (name, amount) in &config.extended {
         capacity[name] = json!(amount.to_string());
     }
+    let mut allocatable = capacity.clone();
+    for (name, amount) in report.advertised.iter().filter(|(name, _)| !config.extended.contains_key(*name)) {
+        allocatable[name] = amount.clone();
+    }
     let condition = |kind: &str, status: &str, reason: &str, message: &str| {
         let same = report.observed.get(kind).filter(|(known, _)| known == status);
         json!({
@@ -350,7 +363,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     });
     json!({
         "capacity": capacity,
-        "allocatable": capacity,
+        "allocatable": allocatable,
         "declaredFeatures": [FEATURE_RESIZE_POD, FEATURE_RESIZE_INIT, FEATURE_RESTART_ALL],
         "conditions": conditions,
         "addresses": [

@@ -289,7 +289,9 @@ impl PodWorker {
     pub(crate) fn update(&mut self, pod: Arc<PodView>, context: &mut Context<'_>) {
         let pod = self.resize.hold_back(pod, &self.pod.value);
         let before = std::mem::replace(&mut self.pod, Arc::clone(&pod));
-        self.objects_changed |= volume::shows_pod(&pod) && !pod.is_told_as(&before);
+        // A variable from an annotation may complete a `subPathExpr`.
+        let is_held = self.containers.iter().any(|container| container.step == ContainerStep::ConfigError);
+        self.objects_changed |= (is_held || volume::shows_pod(&pod)) && !pod.is_told_as(&before);
         self.report.compare(pod.revision, &pod.value["status"]);
         let crash_loop_max = context.shared.config.crash_loop_max;
         for (role, spec) in pod.containers().skip(self.containers.len()) {

@@ -3,20 +3,22 @@
 //! Every instance of a container (one for a command, one a request for a service) draws on the same account.
 
 mod bucket;
+mod quota;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coracle_guest_contract::exit::FuelExhausted;
 use coracle_guest_contract::virtual_core::{SLICE_FUEL_MAX, core_time};
-use coracle_guest_contract::{MemoryAccount, NodeMemory};
+use coracle_guest_contract::{MemoryAccount, NodeMemory, PodMemory};
 use coracle_node::runtime::{Limits, Usage};
 
 use crate::priority;
 use crate::slices::Slicing;
 
 use self::bucket::Bucket;
+use self::quota::Quota;
 
 /// The period over which CPU and fuel quotas are kept: short enough that a limited service answers evenly, long enough
 /// that an epoch tick is a small part of it.
@@ -28,11 +30,19 @@ const FUEL_INTERVAL_MIN: u64 = 10_000;
 /// Nanoseconds of CPU a second in a thousandth of a core.
 const NANOS_A_MILLI: u64 = 1_000_000;
 
+/// The limits that the containers of one pod share.
+#[derive(Debug, Default)]
+pub(crate) struct PodAccount {
+    cpu: Arc<Quota>,
+    memory: Arc<PodMemory>,
+}
+
 /// The account of one container.
 #[derive(Debug)]
 pub(crate) struct Account {
     cpu_nanos: AtomicU64,
-    cpu: Option<Mutex<Bucket>>,
+    cpu: Quota,
+    pod_cpu: Arc<Quota>,
     pub(crate) memory: Arc<MemoryAccount>,
     /// Whether the container asks for instructions to be counted.
     pub(crate) metered: bool,
@@ -44,50 +54,68 @@ pub(crate) struct Account {
     fuel_total: Option<u64>,
     fuel: Option<Mutex<Bucket>>,
     /// Of the threads that its instances spin on.
-    pub(crate) niceness: i32,
+    pub(crate) niceness: AtomicI32,
     /// What its container asks for, in thousandths of a core.
-    pub(crate) weight: u64,
+    pub(crate) weight: AtomicU64,
 }
 
 impl Account {
-    pub(crate) fn new(limits: &Limits, node: &Arc<NodeMemory>, slicing: &Slicing) -> Self {
+    pub(crate) fn new(limits: &Limits, pod: &PodAccount, node: &Arc<NodeMemory>, slicing: &Slicing) -> Self {
         let now = slicing.now();
         let by_fuel = slicing.is_by_fuel();
         let bucket = |per_second| Mutex::new(Bucket::new(per_second, PERIOD, now));
         let often = (limits.fuel_per_second.unwrap_or(u64::MAX) / 200).clamp(FUEL_INTERVAL_MIN, FUEL_INTERVAL_MAX);
-        Self {
+        let account = Self {
             cpu_nanos: AtomicU64::new(0),
-            cpu: limits.cpu_millis.map(|millis| bucket(millis.max(1).saturating_mul(NANOS_A_MILLI))),
-            memory: Arc::new(MemoryAccount::new(limits.memory, Arc::clone(node))),
+            cpu: Quota::default(),
+            pod_cpu: Arc::clone(&pod.cpu),
+            memory: Arc::new(MemoryAccount::in_pod(limits, Arc::clone(&pod.memory), Arc::clone(node))),
             metered: limits.fuel.is_some() || limits.fuel_per_second.is_some(),
             by_fuel,
             fuel_interval: if by_fuel { SLICE_FUEL_MAX } else { often },
             fuel_used: AtomicU64::new(0),
             fuel_total: limits.fuel,
             fuel: limits.fuel_per_second.map(|per_second| bucket(per_second.max(1))),
-            niceness: priority::while_spinning(limits.cpu_weight),
-            weight: priority::weight(limits.cpu_weight),
-        }
+            niceness: AtomicI32::default(),
+            weight: AtomicU64::default(),
+        };
+        account.set_cpu(limits, now);
+        account
+    }
+
+    /// Changes the CPU and memory of the container and its pod. A memory limit below the use is refused, and changes nothing.
+    pub(crate) fn resize(&self, limits: &Limits, now: Instant) -> Result<(), String> {
+        self.memory.resize(limits)?;
+        self.set_cpu(limits, now);
+        Ok(())
+    }
+
+    fn set_cpu(&self, limits: &Limits, now: Instant) {
+        self.cpu.set(limits.cpu_millis, now);
+        self.pod_cpu.set(limits.shared.cpu_millis, now);
+        self.niceness.store(priority::while_spinning(limits.cpu_weight), Ordering::Relaxed);
+        self.weight.store(priority::weight(limits.cpu_weight), Ordering::Relaxed);
+    }
+
+    fn buckets(&self) -> impl Iterator<Item = &Mutex<Bucket>> {
+        [self.cpu.bucket(), self.pod_cpu.bucket(), self.fuel.as_ref()].into_iter().flatten()
     }
 
     /// Whether its instances ever have to pause.
     pub(crate) fn has_quota(&self) -> bool {
-        self.cpu.is_some() || self.fuel.is_some()
+        self.buckets().next().is_some()
     }
 
     /// How long the container's instances have to pause before they may run on; `None`: they may run.
     pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
-        let wait = |bucket: &Option<Mutex<Bucket>>| {
-            let bucket = bucket.as_ref()?;
-            bucket.lock().unwrap_or_else(PoisonError::into_inner).pause(now)
-        };
-        wait(&self.cpu).max(wait(&self.fuel))
+        self.buckets().filter_map(|bucket| bucket.lock().unwrap_or_else(PoisonError::into_inner).pause(now)).max()
     }
 
     /// Charges CPU time.
     pub(crate) fn charge_cpu(&self, nanos: u64) {
         self.cpu_nanos.fetch_add(nanos, Ordering::Relaxed);
-        spend(self.cpu.as_ref(), nanos);
+        spend(self.cpu.bucket(), nanos);
+        spend(self.pod_cpu.bucket(), nanos);
     }
 
     /// Whether its instances have a tank.
@@ -127,5 +155,25 @@ impl Account {
 fn spend(bucket: Option<&Mutex<Bucket>>, units: u64) {
     if let Some(bucket) = bucket {
         bucket.lock().unwrap_or_else(PoisonError::into_inner).spend(units);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_waits_for_the_cpu_that_its_neighbour_took_from_their_resized_pod() {
+        let (pod, node, now) = (PodAccount::default(), Arc::new(NodeMemory::new(0)), Instant::now());
+        let mut limits = Limits::default();
+        let [first, second] = [(); 2].map(|()| Account::new(&limits, &pod, &node, &Slicing::Fuel));
+        assert!(!second.has_quota());
+        limits.shared.cpu_millis = Some(100);
+        first.resize(&limits, now).unwrap();
+        first.charge_cpu(15 * NANOS_A_MILLI);
+        assert_eq!(second.pause(now), Some(Duration::from_millis(125)));
+        limits.shared.cpu_millis = Some(1_000);
+        first.resize(&limits, now).unwrap();
+        assert_eq!(second.pause(now), Some(Duration::from_millis(35)));
     }
 }

@@ -8,10 +8,11 @@ use coracle_api::Uid;
 use coracle_guest_contract::{absent_exit, arguments, environment};
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::{
-    ContainerError, ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent, Sandbox, StorageUse, VolumeSource,
+    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, StorageUse,
+    VolumeSource,
 };
 
-use crate::account::Account;
+use crate::account::{Account, PodAccount};
 use crate::container::{self, Container, Ending, Input, State};
 use crate::engine::Metering;
 use crate::exit;
@@ -33,12 +34,13 @@ pub(crate) struct PodWorker {
     shared: Arc<Shared>,
     uid: Uid,
     sandbox: Option<Sandbox>,
+    account: PodAccount,
     containers: BTreeMap<ContainerId, Arc<Container>>,
 }
 
 impl PodWorker {
     pub(crate) fn new(shared: Arc<Shared>, uid: Uid) -> Self {
-        Self { shared, uid, sandbox: None, containers: BTreeMap::new() }
+        Self { shared, uid, sandbox: None, account: PodAccount::default(), containers: BTreeMap::new() }
     }
 
     /// Whether nothing of the pod is left.
@@ -58,6 +60,11 @@ impl PodWorker {
                 self.tell(RuntimeEvent::ContainerCreated { id, result });
             }
             RuntimeCommand::StartContainer(id) => self.start_container(id),
+            RuntimeCommand::ResizeContainer(id, limits) => {
+                let container = self.containers.get(&id).ok_or_else(|| format!("container {id} is not there"));
+                let result = container.and_then(|found| found.account.resize(&limits, self.shared.slicing.now()));
+                self.tell(RuntimeEvent::ContainerResized { id, result });
+            }
             RuntimeCommand::StopContainer(id) => self.end_container(id, Ending::Stop),
             RuntimeCommand::KillContainer(id) => self.end_container(id, Ending::Kill),
             RuntimeCommand::RemoveContainer(id) => self.remove_container(id).await,
@@ -114,7 +121,15 @@ impl PodWorker {
     async fn write_volume(&self, volume: String, source: VolumeSource) {
         let name = volume.clone();
         let result = match (&self.sandbox, self.dir()) {
-            (Some(_), Ok(dir)) => blocking(move || dir.write_volume(&name, &source)).await,
+            (Some(_), Ok(dir)) => match source {
+                VolumeSource::Image { reference, policy, logins } => {
+                    // In a task of its own: the client of registries panics at some answers.
+                    let pulling =
+                        tokio::spawn(pull_volume(Arc::clone(&self.shared), dir, name, reference, policy, logins));
+                    pulling.await.unwrap_or_else(|error| Err(format!("the pull failed: {error}")))
+                }
+                source => blocking(move || dir.write_volume(&name, &source)).await,
+            },
             (None, _) => Err("the pod has no sandbox".to_owned()),
             (_, Err(error)) => Err(error),
         };
@@ -130,7 +145,7 @@ impl PodWorker {
         let image = image.ok_or_else(|| {
             ContainerError::Create(format!("image {:?} is not in the node's image store", spec.image))
         })?;
-        let account = Arc::new(Account::new(&spec.limits, &shared.memory, &shared.slicing));
+        let account = Arc::new(Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing));
         let metering = if account.metered { Metering::On } else { shared.slicing.metering() };
         let program = shared
             .compiler
@@ -206,6 +221,26 @@ impl PodWorker {
         }
         self.tell(RuntimeEvent::ContainerRemoved { id });
     }
+}
+
+/// Unpacks an image into a volume, unless the pod has it already. The node's store keeps only programs, so each pod asks the registry.
+async fn pull_volume(
+    shared: Arc<Shared>,
+    dir: PodDir,
+    volume: String,
+    image: String,
+    policy: PullPolicy,
+    mut logins: Vec<Login>,
+) -> Result<(), String> {
+    let fetcher = shared.fetcher.as_ref().filter(|_| policy != PullPolicy::Never);
+    let fetcher =
+        fetcher.ok_or("an image volume of a WebAssembly pod takes a registry and a pull policy other than Never")?;
+    let folder = dir.given().join(volume::one_component(&volume)?);
+    if tokio::fs::try_exists(&folder).await.unwrap_or(false) {
+        return Ok(());
+    }
+    logins.extend(shared.host.logins(&image).await);
+    fetcher.unpack(&image, &logins, folder).await.map_err(|error| error.sentence(&image))
 }
 
 /// What a pod has on the disk.

@@ -291,6 +291,7 @@ impl Runtime for WasmRuntime {
             }
             RuntimeCommand::CreateContainer(ref spec) => self.dispatch(spec.id.pod.clone(), command),
             RuntimeCommand::StartContainer(ref id)
+            | RuntimeCommand::ResizeContainer(ref id, _)
             | RuntimeCommand::StopContainer(ref id)
             | RuntimeCommand::KillContainer(ref id)
             | RuntimeCommand::RemoveContainer(ref id) => self.dispatch(id.pod.clone(), command),

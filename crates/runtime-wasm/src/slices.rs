@@ -360,7 +360,7 @@ impl<F: Future> Guest<F> {
         let polled = self.run(task, Slice::Begins, turn.began());
         let nanos = turn.end();
         account.charge_cpu(nanos);
-        ticker.shares.answered(nanos, account.weight);
+        ticker.shares.answered(nanos, account.weight.load(Ordering::Relaxed));
         polled
     }
 
@@ -383,7 +383,7 @@ impl<F: Future> Guest<F> {
             slice = Slice::Runs;
             let nanos = time.look();
             account.charge_cpu(nanos);
-            ticker.shares.spun(nanos, account.weight, now.elapsed());
+            ticker.shares.spun(nanos, account.weight.load(Ordering::Relaxed), now.elapsed());
             if polled.is_ready() || !self.spins || !self.notes.is_due(task) || left.is_so() {
                 return polled;
             }
@@ -393,7 +393,7 @@ impl<F: Future> Guest<F> {
                     break;
                 }
                 turn = turn.and_then(|turn| next_turn(turn, || pause.is_none_or(|pause| ticker.doze(pause, left))));
-                if turn.is_none() || ticker.shares.niceness(account.niceness) != niceness {
+                if turn.is_none() || ticker.shares.niceness(account.niceness.load(Ordering::Relaxed)) != niceness {
                     return polled;
                 }
                 since = Instant::now();
@@ -466,7 +466,7 @@ where
                 return Poll::Ready((guest, polled));
             }
             let (ticks, account, task) = (Arc::clone(ticker), Arc::clone(&self.account), cx.waker().clone());
-            let niceness = ticker.shares.niceness(account.niceness);
+            let niceness = ticker.shares.niceness(account.niceness.load(Ordering::Relaxed));
             self.away = Some(ticker.threads.run(niceness, move |left| {
                 let polled = guest.spin((&ticks, &account, &task), niceness, turn, left);
                 (guest, polled)
@@ -544,7 +544,12 @@ mod tests {
     }
 
     fn account(slicing: &Slicing) -> Arc<Account> {
-        Arc::new(Account::new(&Limits::default(), &Arc::new(NodeMemory::new(u64::MAX)), slicing))
+        Arc::new(Account::new(
+            &Limits::default(),
+            &crate::account::PodAccount::default(),
+            &Arc::new(NodeMemory::new(u64::MAX)),
+            slicing,
+        ))
     }
 
     #[tokio::test]
@@ -620,9 +625,14 @@ mod tests {
         const SLICES: usize = 50;
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let limits = Limits { cpu_millis: Some(200), ..Limits::default() };
-        let mut account = Account::new(&limits, &Arc::new(NodeMemory::new(u64::MAX)), &slicing);
+        let mut account = Account::new(
+            &limits,
+            &crate::account::PodAccount::default(),
+            &Arc::new(NodeMemory::new(u64::MAX)),
+            &slicing,
+        );
         // It comes no earlier than that, and stays where it is however busy the machine is.
-        account.niceness = 0;
+        *account.niceness.get_mut() = 0;
         let account = Arc::new(account);
         let guest = async {
             let mut threads = Vec::new();

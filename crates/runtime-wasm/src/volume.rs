@@ -90,6 +90,7 @@ impl PodDir {
                 link(host_folder(Path::new(path), expects)?, &self.scratch().join(name))
             }
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
+            VolumeSource::Image { .. } => Err("an image volume takes a registry".to_owned()),
         }
     }
 
@@ -99,7 +100,7 @@ impl PodDir {
     }
 
     /// Volumes whose files come from the cluster: guests only read them, whatever the mount says.
-    fn given(&self) -> PathBuf {
+    pub(crate) fn given(&self) -> PathBuf {
         self.0.join("files")
     }
 

@@ -19,6 +19,8 @@ pub(crate) enum Need {
     Docker,
     /// Docker Engines of the test's own beside the machine's: `dockerd`, and root.
     OwnDocker,
+    /// The rights of root.
+    Root,
     /// A registry of the test's own: Debian's `docker-registry`.
     Registry,
     /// Network namespaces: `ip`, `iptables`, and root.
@@ -46,6 +48,7 @@ impl Need {
             }),
             Self::OwnDocker => missing(is_root(), "only root can start a Docker Engine")
                 .or_else(|| missing(succeeds("dockerd", &["--version"]), "dockerd is not installed")),
+            Self::Root => missing(is_root(), "the tests do not run as root"),
             Self::Registry => missing(succeeds("docker-registry", &["--version"]), "docker-registry is not installed"),
             Self::Namespaces => missing(succeeds("ip", &["-V"]), "ip is not installed (Debian: iproute2)")
                 .or_else(|| missing(succeeds("iptables", &["--version"]), "iptables is not installed"))

@@ -1,3 +1,4 @@
+use coracle_base::Timestamp;
 use serde_json::json;
 
 use super::*;
@@ -315,4 +316,12 @@ proptest::proptest! {
         raw[at % length] = byte;
         let _ = decode("io.k8s.api.core.v1.Pod", &body("v1", "Pod", &raw));
     }
+}
+
+#[test]
+fn times_of_the_years_1_and_9999_keep_their_year() {
+    let read = |seconds: i64, digits| time(&message(|w| w.number(1, seconds.cast_unsigned())), digits).unwrap();
+    assert_eq!(read(-62_135_596_798, 6), "0001-01-01T00:00:02.000000Z");
+    assert_eq!(read(253_402_300_799, 0), "9999-12-31T23:59:59Z");
+    assert_eq!(read(i64::MAX, 0), "9999-12-31T23:59:59Z");
 }

@@ -1,5 +1,7 @@
 //! Requests that the API server passes on to a pod or a service, bodies streamed both ways.
 
+mod links;
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,11 +102,13 @@ pub async fn respond(
     let (stream, host) = dial(plane, &target).await?;
     let mut request = request(parts, rest, &host, upgrade.as_ref().map(|(protocol, _)| protocol), body)?;
     tell_client(request.headers_mut(), target.client);
+    links::ask_for_plain_pages(request.headers_mut());
     let response =
         if target.https { send(secure(stream).await?, request).await? } else { send(stream.compat(), request).await? };
     let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.place)?;
-    relocate(response.headers_mut(), own, &[&host, asked_host(parts).unwrap_or_default()]);
-    Ok(response)
+    let hosts = [&host, asked_host(parts).unwrap_or_default()];
+    relocate(response.headers_mut(), own, &hosts);
+    links::rewrite(response, |link| relocated(link, own, &hosts)).await
 }
 
 /// The target's answer as the client gets it. Where it switches protocols, the two connections are joined.

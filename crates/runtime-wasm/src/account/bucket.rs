@@ -23,6 +23,11 @@ impl Bucket {
         Self { per_second, capacity, level: capacity, filled: now }
     }
 
+    /// Changes the rate. The level stays, so a resize forgives no debt.
+    pub(super) fn set_rate(&mut self, per_second: u64, period: Duration) {
+        *self = Self { level: self.level, ..Self::new(per_second, period, self.filled) };
+    }
+
     pub(super) fn spend(&mut self, units: u64) {
         self.level -= i128::from(units) * SCALE;
     }

@@ -105,6 +105,9 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, sch
             });
             return Ok::<_, Infallible>(response);
         }
+        if request.uri().path() == "/page" {
+            headers.insert("content-type", HeaderValue::from_static("text/html; charset=utf-8"));
+        }
         if request.uri().path() == "/old" {
             headers.insert("location", HeaderValue::from_static("/new"));
             *response.status_mut() = StatusCode::FOUND;
@@ -342,4 +345,20 @@ async fn a_connection_may_switch_protocols_through_the_proxy() {
         echo.read_exact(&mut heard).await.unwrap();
         assert_eq!(&heard, b"hello");
     }
+}
+
+#[tokio::test]
+async fn links_of_a_page_stay_behind_the_proxy() {
+    let echoed = async |path: &str, body: String| {
+        let request = Request::post(format!("{POD}/{path}")).body(Body::from(body)).unwrap();
+        text(ask(target("pods", None, false), request).await).await
+    };
+    // Each `@` marks a link that moves.
+    let page = r#"<a title="> href='/a'" HREF="@/b">href="/c"</a><img src=@/d><a href='e'><a href="//far.example/">
+        <!-- <a href="/f"> --><script src='@/g'>write('<a href="/h">')</script><form action="@/"#;
+    let plain = page.replace('@', "");
+    assert_eq!(echoed("page", plain.clone()).await, format!("POST /page by http: {}", page.replace('@', POD)));
+    assert!(echoed("text", plain.clone()).await.ends_with(&plain));
+    let large = plain + &" ".repeat(3 << 20);
+    assert!(echoed("page", large.clone()).await.ends_with(&large));
 }

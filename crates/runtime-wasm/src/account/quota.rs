@@ -1,0 +1,30 @@
+//! A CPU limit that may come, change or go while guests run.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Instant;
+
+use super::bucket::Bucket;
+use super::{NANOS_A_MILLI, PERIOD};
+
+/// The CPU limit of a container or a pod. The default has none, and costs no lock.
+#[derive(Debug, Default)]
+pub(super) struct Quota {
+    applies: AtomicBool,
+    bucket: OnceLock<Mutex<Bucket>>,
+}
+
+impl Quota {
+    /// Sets the limit in thousandths of a core.
+    pub(super) fn set(&self, millis: Option<u64>, now: Instant) {
+        if let Some(rate) = millis.map(|millis| millis.max(1).saturating_mul(NANOS_A_MILLI)) {
+            let bucket = self.bucket.get_or_init(|| Mutex::new(Bucket::new(rate, PERIOD, now)));
+            bucket.lock().unwrap_or_else(PoisonError::into_inner).set_rate(rate, PERIOD);
+        }
+        self.applies.store(millis.is_some(), Ordering::Relaxed);
+    }
+
+    pub(super) fn bucket(&self) -> Option<&Mutex<Bucket>> {
+        self.bucket.get().filter(|_| self.applies.load(Ordering::Relaxed))
+    }
+}
