@@ -99,6 +99,7 @@ pub(crate) fn propose_from(
     }
     context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
     limit_ranger::admit(context, &value, Some(&before))?;
+    crate::kinds::pod::resize::admit(context, &value, &before)?;
     pod_security::admit(context, &value, Some(&before))?;
     external_ips::admit(context, &value, Some(&before))?;
     if shape == Shape::Object {
