@@ -1,4 +1,4 @@
-//! A container that extends the API: as an admission webhook and as an aggregated API server, over TLS through its Service.
+//! A container that extends the API: as an admission webhook, as a conversion webhook and as an aggregated API server, over TLS through its Service.
 
 use base64::Engine as _;
 use serde_json::json;
@@ -33,6 +33,21 @@ fn deploy(cluster: &User) -> String {
     base64::engine::general_purpose::STANDARD.encode(certificate)
 }
 
+fn converts(cluster: &User, bundle: &str) {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"via": {"type": "string"}}}});
+    let versions = ["v1", "v2"].map(|name| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema}));
+    let client = json!({"caBundle": bundle, "service": {"namespace": "default", "name": "sea", "path": "/convert"}});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "boats.example.com"},
+        "spec": {"group": "example.com", "scope": "Cluster", "names": {"kind": "Boat", "plural": "boats"}, "versions": versions,
+            "conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": client}}}});
+    cluster.apply(&definition.to_string());
+    let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/boats.example.com";
+    cluster.wait("the definition is established", path, |found| found["status"]["acceptedNames"]["kind"] == "Boat");
+    cluster.apply("apiVersion: example.com/v1\nkind: Boat\nmetadata: {name: ark}\n");
+    assert_eq!(cluster.kubectl("get boats.v2.example.com ark -o jsonpath={.via}"), "webhook");
+}
+
 fn a_container_serves_a_webhook_and_an_aggregated_api_through_its_service() {
     let docker = Docker::new();
     let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
@@ -52,6 +67,10 @@ fn a_container_serves_a_webhook_and_an_aggregated_api_through_its_service() {
     assert!(cluster.kubectl_fails("get fish --as=jane").contains("Forbidden"));
     cluster.write("nemo.yaml", "apiVersion: sea.example.com/v1\nkind: Fish\nmetadata: {name: nemo}\n");
     assert_eq!(cluster.kubectl("create -f nemo.yaml").trim(), "fish.sea.example.com/nemo created");
+    cluster.kubectl("create namespace pond");
+    cluster.kubectl("delete namespace pond --timeout=60s");
+    assert_eq!(cluster.kubectl("get fish -o name").trim(), "");
+    converts(&cluster, &bundle);
 
     let mut hook = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
         "metadata": {"name": "sea"}, "webhooks": [{

@@ -2,9 +2,6 @@
 //!
 //! The rules are those of Kubernetes' structured-merge-diff and of its `managedfields` package. Nothing here defaults, validates,
 //! stores or reads a clock: an applied object still has to be defaulted and validated by the caller.
-//!
-//! Simplification: entries of another version of the same kind are read as if they were of the version at hand. It holds for custom
-//! resources without conversion; of the built-in kinds only HorizontalPodAutoscaler has two versions whose fields differ.
 
 mod check;
 mod compare;
@@ -16,21 +13,25 @@ mod mutation;
 mod path;
 mod prune;
 mod typed;
+mod versions;
+
+use std::collections::BTreeMap;
 
 use coracle_base::Timestamp;
 use serde_json::Value;
 
 use self::managed_fields::{
-    Entry, Identity, Managed, compare_owned, reset_fields, synthetic, take_managed_fields, without_unowned,
+    Changes, Entry, Identity, Managed, compare_owned, reset_fields, synthetic, take_managed_fields, without_unowned,
 };
 use self::typed::{Spec, field_set};
 
 pub use check::Misfit;
 pub use field_set::FieldSet;
-pub use managed_fields::{Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_update};
+pub use managed_fields::{Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_update, track_update_across};
 pub use mutation::mutate;
 pub use path::{PathElement, Scalar};
 pub use typed::to_field_set;
+pub use versions::Versions;
 
 use crate::schema::{Schema, Shape, TypeId};
 use crate::{Cause, Reason, Status, StatusDetails};
@@ -154,9 +155,21 @@ pub fn apply(
     config: &Value,
     options: &ApplyOptions<'_>,
 ) -> Result<Value, ApplyError> {
+    apply_across(schema, type_id, live, config, options, &mut versions::SamePaths)
+}
+
+/// [`apply`] for a kind whose versions have different paths.
+pub fn apply_across(
+    schema: &Schema,
+    type_id: TypeId,
+    live: Option<&Value>,
+    config: &Value,
+    options: &ApplyOptions<'_>,
+    versions: &mut dyn Versions,
+) -> Result<Value, ApplyError> {
     let shape = Shape::Object(type_id);
     let spec = Spec::of_type(&shape);
-    check_config(schema, spec, config, options)?;
+    check_config(schema, type_id, config, (options.api_version, options.kind))?;
     let mut base = live.cloned().unwrap_or_else(|| Value::Object(serde_json::Map::new()));
     let record = take_managed_fields(&mut base);
     for (name, value) in [("apiVersion", options.api_version), ("kind", options.kind)] {
@@ -167,8 +180,8 @@ pub fn apply(
         managed = synthetic(schema, type_id, &base, &options.update_of(BEFORE_FIRST_APPLY));
     }
     let apply = Apply { schema, type_id, spec, base: &base, config, managed: &managed, options };
-    let mut object = match apply.run(options.force, &FieldSet::new()) {
-        Err(conflicts) => apply.retry_for_kubectl(conflicts).map_err(ApplyError::Conflicts)?,
+    let mut object = match apply.run(options.force, &FieldSet::new(), versions) {
+        Err(conflicts) => apply.retry_for_kubectl(conflicts, versions).map_err(ApplyError::Conflicts)?,
         Ok(object) => object,
     };
     if options.manager == last_applied::KUBECTL {
@@ -177,17 +190,17 @@ pub fn apply(
     Ok(object)
 }
 
-/// Refuses what can be refused without looking at the live object.
-fn check_config(schema: &Schema, spec: Spec<'_>, config: &Value, options: &ApplyOptions<'_>) -> Result<(), ApplyError> {
+/// Refuses a configuration that no live object could take. `expected` is its `apiVersion` and its kind.
+pub fn check_config(schema: &Schema, type_id: TypeId, config: &Value, expected: (&str, &str)) -> Result<(), ApplyError> {
     let text = |name: &str| config.get(name).and_then(Value::as_str).unwrap_or_default();
     let kind = go_kind(text("apiVersion"), text("kind"));
-    if text("apiVersion") != options.api_version || text("kind") != options.kind {
+    if (text("apiVersion"), text("kind")) != expected {
         return Err(ApplyError::WrongType { found: kind });
     }
     if managed_fields::managed_fields(config).is_some_and(Value::is_array) {
         return Err(ApplyError::ManagedFields);
     }
-    let misfits = check::check(schema, spec, config);
+    let misfits = check::check(schema, Spec::of_type(&Shape::Object(type_id)), config);
     if misfits.is_empty() {
         return Ok(());
     }
@@ -228,7 +241,7 @@ struct Apply<'a> {
 
 impl Apply<'_> {
     /// The fields of `excused` change hands without a conflict.
-    fn run(&self, force: bool, excused: &FieldSet) -> Result<Value, Vec<Conflict>> {
+    fn run(&self, force: bool, excused: &FieldSet, versions: &mut dyn Versions) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         let me = Identity::new(options.manager, Operation::Apply, options.api_version, options.subresource);
         let mut managed = self.managed.clone();
@@ -239,9 +252,7 @@ impl Apply<'_> {
         }
         let mut object = merge::merge(self.schema, self.spec, Some(self.base), self.config);
         if let Some(previous) = &previous {
-            let others = managed.entries.values().map(|entry| entry.fields.clone());
-            let owned = others.fold(mine.clone(), FieldSet::union);
-            object = prune::prune(self.schema, self.spec, object, &previous.fields, &owned);
+            object = self.prune(object, previous, &mine, &managed, versions);
         }
         let comparison = compare_owned(
             self.schema,
@@ -251,13 +262,16 @@ impl Apply<'_> {
             options.subresource,
             options.status_subresource,
         );
+        let update = options.update_of(options.manager);
+        let elsewhere = managed.compare_elsewhere(self.type_id, [self.base, &object], &update, versions);
+        let changes = Changes { own: comparison, elsewhere };
         if !force {
-            let conflicts = conflicts(&managed, &comparison.changed.difference(excused));
+            let conflicts = conflicts(&managed, &changes, excused);
             if !conflicts.is_empty() {
                 return Err(conflicts);
             }
         }
-        managed.take(|_, fields| Some(fields.difference(&comparison.changed).difference(&comparison.removed)));
+        managed.take(&changes);
         let mine = without_unowned(&mine);
         if !mine.is_empty() {
             let now = Some(options.time.truncate_to_secs());
@@ -273,8 +287,24 @@ impl Apply<'_> {
         Ok(object)
     }
 
+    fn prune(&self, object: Value, previous: &Entry, mine: &FieldSet, others: &Managed, versions: &mut dyn Versions) -> Value {
+        let mut owned = BTreeMap::from([(self.options.api_version, mine.clone())]);
+        for entry in others.entries.values() {
+            let fields = owned.entry(entry.api_version.as_str()).or_default();
+            *fields = std::mem::take(fields).union(entry.fields.clone());
+        }
+        let beside = owned.get(previous.api_version.as_str());
+        if beside.is_none_or(|fields| owned.len() > 1 && !previous.fields.difference(fields).is_empty())
+            && let Some(pruned) = prune::prune_across(self.spec, &object, previous, &owned, versions)
+        {
+            return pruned;
+        }
+        let owned = owned.into_values().reduce(FieldSet::union).unwrap_or_default();
+        prune::prune(self.schema, self.spec, object, &previous.fields, &owned)
+    }
+
     /// `kubectl` takes over what its client-side apply left, as long as nobody changed it since.
-    fn retry_for_kubectl(&self, conflicts: Vec<Conflict>) -> Result<Value, Vec<Conflict>> {
+    fn retry_for_kubectl(&self, conflicts: Vec<Conflict>, versions: &mut dyn Versions) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         if options.manager != last_applied::KUBECTL {
             return Err(conflicts);
@@ -282,15 +312,15 @@ impl Apply<'_> {
         let Some(own) = last_applied::unchanged_since(self.schema, self.spec, self.base, options.api_version) else {
             return Err(conflicts);
         };
-        self.run(false, &own)
+        self.run(false, &own, versions)
     }
 }
 
 /// What others own of what would change.
-fn conflicts(managed: &Managed, changed: &FieldSet) -> Vec<Conflict> {
+fn conflicts(managed: &Managed, changes: &Changes, excused: &FieldSet) -> Vec<Conflict> {
     let (mut conflicts, mut bytes) = (Vec::new(), 0);
     for (identity, entry) in &managed.entries {
-        entry.fields.intersection(changed).visit(&mut Vec::new(), &mut |path| {
+        entry.fields.intersection(&changes.of(entry).changed).difference(excused).visit(&mut Vec::new(), &mut |path| {
             if bytes < LISTED_BYTES_MAX {
                 let conflict = Conflict { manager: identity.to_string(), path: path.to_vec() };
                 bytes += conflict.manager.len() + conflict.field().len();

@@ -19,6 +19,9 @@ mod tests;
 
 pub use self::definition::{DefinedVersion, Definition, version_priority};
 
+/// The rows of all published resources, served or not.
+const PUBLISHED: &str = concat!(include_str!("registry/builtin.tsv"), include_str!("registry/metrics.tsv"));
+
 /// A subresource, as discovery shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subresource {
@@ -104,7 +107,7 @@ impl Registry {
         static BUILTIN: LazyLock<Registry> = LazyLock::new(|| {
             let schema = Schema::builtin();
             let resources = table::parse(
-                concat!(include_str!("registry/builtin.tsv"), include_str!("registry/metrics.tsv")),
+                PUBLISHED,
                 &schema,
             );
             Registry::new(schema, resources)
@@ -265,6 +268,16 @@ impl Registry {
         })?;
         let versions = self.definition(&found.group_resource).into_iter().flat_map(|definition| definition.served());
         versions.min_by_key(|resource| version_priority(&resource.gvk.group_version.version)).or(Some(found))
+    }
+
+    /// Words for a client that asked for a plural or a kind of Kubernetes in vain. `None` for other names.
+    pub fn why_unserved(&self, name: &str) -> Option<String> {
+        let served = self.tables.resources.iter().filter(|one| one.group_resource.resource == name || one.gvk.kind == name);
+        let versions: Vec<_> = served.map(|resource| resource.gvk.api_version()).collect();
+        if !versions.is_empty() {
+            return Some(format!("Coracle serves {name} only in {}", versions.join(" and ")));
+        }
+        table::has(PUBLISHED, name).then(|| format!("Coracle does not serve {name}"))
     }
 
     /// The first resource that an index, sorted by what `compare` looks at, holds equal.

@@ -146,8 +146,6 @@ fn run_validators(context: &mut Context<'_>, attributes: &Attributes) -> Result<
 
 /// How many bytes of warnings a response has before admission adds no more (Kubernetes' 4 Ki characters).
 const WARNINGS_BYTES_MAX: usize = 4096;
-/// How many warnings that may be. Each is a header, and some clients refuse a response with more than 100 headers.
-const WARNINGS_MAX: usize = 64;
 /// How many audit annotations a request has before admission adds no more.
 const ANNOTATIONS_MAX: usize = 256;
 /// How long the value of one is, in bytes.
@@ -158,7 +156,7 @@ pub(crate) fn warn(context: &mut Context<'_>, text: &str) {
     let room = WARNINGS_BYTES_MAX.saturating_sub(context.warnings.iter().map(String::len).sum());
     let is_new = !context.warnings.iter().any(|known| known == text);
     let text = &text[..text.floor_char_boundary(room)];
-    if is_new && !text.is_empty() && context.warnings.len() < WARNINGS_MAX {
+    if is_new && !text.is_empty() && context.warnings.len() < crate::answer::WARNINGS_MAX {
         context.warnings.push(text.to_owned());
     }
 }

@@ -5,6 +5,7 @@
 mod checker;
 mod discovery;
 pub(crate) mod local;
+mod sweep;
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use serde_json::Value;
 
 pub use self::checker::{Checker, Probe};
 pub use self::discovery::Documents;
-pub(crate) use self::discovery::merged;
+pub(crate) use self::discovery::{merged, openapi_hashes};
+pub use self::sweep::Sweep;
 use crate::context::Step;
 use crate::kinds::value::{items, text};
 use crate::route::Run;
@@ -50,6 +52,7 @@ struct ApiService {
     backend: Option<Backend>,
     /// The condition `Available`, or null.
     condition: Value,
+    may_store: bool,
 }
 
 impl From<Value> for ApiService {
@@ -67,6 +70,7 @@ impl From<Value> for ApiService {
                 ca_bundle: (spec["insecureSkipTLSVerify"] != true).then(ca_bundle),
             }),
             condition: available(&object).clone(),
+            may_store: coracle_api::aggregation::may_store(&object),
         }
     }
 }
@@ -98,7 +102,7 @@ impl ApiService {
     }
 }
 
-/// Passes an authorized request on, where an aggregated API server has its path.
+/// Passes an authorized request on, where an aggregated API server has its path. That server also has its OpenAPI v3 document.
 ///
 /// # Errors
 ///
@@ -107,7 +111,8 @@ pub(crate) fn pass_on(run: &Run<'_>) -> Result<Option<Step>, Status> {
     if run.view.count(&API_SERVICES, None) == 0 {
         return Ok(None);
     }
-    let mut parts = run.request.path.split('/').filter(|part| !part.is_empty());
+    let path = run.request.path.strip_prefix("/openapi/v3/").unwrap_or(&run.request.path);
+    let mut parts = path.split('/').filter(|part| !part.is_empty());
     let (Some("apis"), Some(group), Some(version)) = (parts.next(), parts.next(), parts.next()) else {
         return Ok(None);
     };

@@ -209,6 +209,27 @@ pub(crate) fn indented(mut response: Response) -> Response {
     response
 }
 
+/// How many warnings a response has. Each is a header, and Python's client refuses more than 100 headers.
+pub(crate) const WARNINGS_MAX: usize = 64;
+/// How many bytes they have together. Node.js refuses a head of more than 16 KiB.
+const WARNINGS_BYTES_MAX: usize = 6 << 10;
+
+/// Adds the warnings that fit. One more warning counts the others.
+pub(crate) fn add_warnings(response: &mut Response, texts: impl Iterator<Item = String>) {
+    let (mut room, mut left_out) = (WARNINGS_BYTES_MAX, 0_usize);
+    for (index, text) in texts.enumerate() {
+        if index < WARNINGS_MAX && room > 0 {
+            response.headers.push(("warning", warning(&text[..text.floor_char_boundary(room)])));
+            room = room.saturating_sub(text.len());
+        } else {
+            left_out += 1;
+        }
+    }
+    if left_out > 0 {
+        response.headers.push(("warning", warning(&format!("further warnings are not shown: {left_out}"))));
+    }
+}
+
 /// The value of a `Warning` header: 299 and a quoted string (RFC 9110); what is no visible ASCII is left out.
 pub(crate) fn warning(text: &str) -> String {
     let mut out = String::from("299 - \"");

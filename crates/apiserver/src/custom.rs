@@ -21,6 +21,7 @@ use coracle_api::{Fields, GroupResource, Gvk, Registry, Resource, Status, openap
 use coracle_store::{Settlement, View};
 use serde_json::Value;
 
+pub(crate) use self::conversion::Converter;
 use self::conversion::Webhook;
 pub(crate) use self::scale::ScalePaths;
 use crate::decode::set_kind;
@@ -165,10 +166,13 @@ pub(crate) fn check_kind(meta: &TypeMeta, gvk: &Gvk, name: &str) -> Result<(), S
 ///
 /// # Errors
 ///
-/// 404 for every other request. Behind Kubernetes' sentence it says why the server has no such custom resource.
+/// 404 for every other request. Behind Kubernetes' sentence it says why the server has no such resource.
 pub(crate) fn unserved<'a>(registry: &'a Registry, path: &ResourcePath, user: &str) -> Result<&'a Resource, Status> {
     let mut status = Status::unknown_path();
     if !registry.may_define(&path.group) {
+        if let Some(why) = registry.why_unserved(&path.resource) {
+            status.message = format!("{}: {why}", status.message);
+        }
         return Err(status);
     }
     let name = format!("{}.{}", path.resource, path.group);

@@ -34,7 +34,7 @@ mod role_binding;
 mod runtime_class;
 mod scale;
 mod secret;
-mod service;
+pub(crate) mod service;
 mod service_account;
 pub(crate) mod signing_request;
 mod storage_class;

@@ -17,6 +17,7 @@ mod callout;
 mod context;
 mod custom;
 mod decode;
+mod derived;
 mod discovery;
 mod error;
 mod external_ips;

@@ -468,9 +468,8 @@ impl RequestMachine {
         if !response.headers.iter().any(|(name, _)| *name == "cache-control") {
             response.headers.push(("cache-control", "no-cache, private".into()));
         }
-        for warning in self.notice.take().into_iter().chain(self.warnings.drain(..)) {
-            response.headers.push(("warning", answer::warning(&warning)));
-        }
+        let warnings = self.notice.take().into_iter().chain(self.warnings.drain(..));
+        answer::add_warnings(&mut response, warnings);
         response.annotations.append(&mut self.annotations);
         response
     }

@@ -1,9 +1,11 @@
 //! Who manages which field: every write is recorded in `metadata.managedFields`.
 
-use coracle_api::apply::{UpdateOptions, track_update};
+use coracle_api::Status;
+use coracle_api::apply::{UpdateOptions, track_update, track_update_across};
 use serde_json::Value;
 
 use crate::context::Context;
+use crate::custom::Converter;
 use crate::request::options::WriteOptions;
 
 /// How a write came about.
@@ -19,14 +21,14 @@ pub(crate) enum Change {
 ///
 /// It is called when the object is defaulted and before admission changes it: what the server adds belongs to nobody.
 pub(crate) fn track(
-    context: &Context<'_>,
+    context: &mut Context<'_>,
     value: &mut Value,
     before: Option<&Value>,
     options: &WriteOptions,
     change: Change,
-) {
+) -> Result<(), Status> {
     if change == Change::Apply {
-        return;
+        return Ok(());
     }
     let resource = context.resource;
     let update = UpdateOptions {
@@ -47,15 +49,22 @@ pub(crate) fn track(
         track_update(schema, resource.type_id, shown.as_ref(), value, &update);
         resource.to_stored(value);
     } else {
-        track_update(schema, resource.type_id, before, value, &update);
+        let mut converter = Converter::new(context);
+        track_update_across(schema, resource.type_id, before, value, &update, &mut converter);
+        // As in Kubernetes, a broken conversion webhook fails no update for the sake of the record.
+        let outcome = converter.outcome;
+        if context.calls.is_waiting() {
+            return outcome;
+        }
     }
     if context.path.subresource == "scale" {
         forget_times(value);
     }
+    Ok(())
 }
 
 /// Entries of `/scale` have no time: Kubernetes loses it on the way between the Scale and its object.
-fn forget_times(value: &mut Value) {
+pub(crate) fn forget_times(value: &mut Value) {
     let Some(entries) = value.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut) else { return };
     for entry in entries.iter_mut().filter(|entry| entry["subresource"] == "scale") {
         if let Some(entry) = entry.as_object_mut() {

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use coracle_api::openapi::{self, DescriptionTable, v2};
 use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status};
 
-use crate::ServerOptions;
+use crate::aggregator;
+use crate::route::Run;
 use crate::request::negotiate::{clauses, not_acceptable};
 
 /// The documents of the built-in kinds, made when one is first asked for: most programs that embed a cluster never do.
@@ -89,9 +90,14 @@ impl Documents {
         openapi::document(registry, group_version, &self.version, &|name, field| table.find(name, field)).into()
     }
 
-    fn index(&self, registry: &Registry) -> Vec<u8> {
+    fn index(&self, registry: &Registry, aggregated: Vec<(String, Option<String>)>) -> Vec<u8> {
         let all = registry.group_versions().into_iter();
-        openapi::index(&all.map(|one| (openapi::document_path(one), self.hash(registry, one))).collect())
+        let mut hashes: BTreeMap<_, _> = all.map(|one| (openapi::document_path(one), self.hash(registry, one))).collect();
+        for (path, hash) in aggregated {
+            hashes.remove(&path);
+            hashes.extend(hash.map(|hash| (path, hash)));
+        }
+        openapi::index(&hashes)
     }
 
     fn version_2(&self, registry: &Registry, request: &Request) -> Result<Response, Status> {
@@ -102,7 +108,7 @@ impl Documents {
             _ if accepts_json(request) => (v2::Encoding::Json, "application/json"),
             _ => return Err(not_acceptable()),
         };
-        let hash = openapi::hash(&[&self.index(registry), media.as_bytes()].concat());
+        let hash = openapi::hash(&[&self.index(registry, Vec::new()), media.as_bytes()].concat());
         Ok(answer_with(request, media, &hash, &|| {
             let last = || self.version_2.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(document) = last().as_ref().filter(|document| document.hash == hash) {
@@ -118,7 +124,8 @@ impl Documents {
 }
 
 /// Answers a path below `/openapi/`.
-pub(crate) fn answer(options: &ServerOptions, registry: &Registry, request: &Request) -> Result<Response, Status> {
+pub(crate) fn answer(run: &Run<'_>) -> Result<Response, Status> {
+    let Run { options, registry, request, .. } = *run;
     let path = request.path.trim_end_matches('/');
     if path != "/openapi/v2" && !path.starts_with("/openapi/v3") {
         return Err(Status::unknown_path());
@@ -129,7 +136,7 @@ pub(crate) fn answer(options: &ServerOptions, registry: &Registry, request: &Req
     let documents = options.openapi.documents(&options.git_version);
     let (group, version) = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
         ["v2"] => return documents.version_2(registry, request),
-        ["v3"] => return Ok(Response::text(200, Bytes::from(documents.index(registry)))),
+        ["v3"] => return Ok(Response::text(200, Bytes::from(documents.index(registry, aggregator::openapi_hashes(run))))),
         ["v3", "api", version] => ("", version),
         ["v3", "apis", group, version] => (group, version),
         _ => return Err(Status::unknown_path()),

@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api::{Object, ObjectKey, OwnerReference, Uid};
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::object::{owner_references, patch};
-use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch};
+use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch, aggregated};
 
 /// An object with this finalizer goes after its dependents.
 const FOREGROUND: &str = "foregroundDeletion";
@@ -19,6 +20,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// How many dependents are handled at once; the manager takes no more.
 const BATCH_MAX: usize = 100;
+/// How often an owner that waits for the sweep of aggregated servers checks that such a server still exists.
+const SWEEP_PATIENCE: Duration = Duration::from_secs(30);
 
 /// The garbage collector.
 #[derive(Debug, Default)]
@@ -36,7 +39,7 @@ impl Controller for GarbageCollector {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some(object) = context.view.object(key) else { return Outcome::default() };
         if waits(object, ORPHAN) {
-            return orphan_dependents(context.view, object).into();
+            return orphan_dependents(context.view, object);
         }
         if waits(object, FOREGROUND) {
             return delete_dependents(context.view, object).into();
@@ -78,7 +81,12 @@ enum Owner {
 }
 
 fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owner {
-    let Some(owner) = view.by_uid(&reference.uid) else { return Owner::Gone };
+    let Some(owner) = view.by_uid(&reference.uid) else {
+        // No view has the objects of an aggregated server. The sweep asks that server.
+        let group = reference.api_version.split_once('/').unwrap_or_default().0;
+        let is_remote = aggregated::servers(view).any(|service| service["spec"]["group"] == group);
+        return if is_remote { Owner::Solid } else { Owner::Gone };
+    };
     if dependent.key().namespace.is_empty() && !owner.key().namespace.is_empty() {
         // A cluster-scoped object cannot be owned from within a namespace: nobody knows what was meant, so it stays.
         return Owner::Solid;
@@ -147,14 +155,21 @@ fn complain(view: &View, object: &Object, reference: &OwnerReference) -> Option<
 }
 
 /// `Orphan`: dependents forget the owner, then the owner goes.
-fn orphan_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
-    let Some(uid) = &owner.metadata().uid else { return Vec::new() };
+fn orphan_dependents(view: &View, owner: &Arc<Object>) -> Outcome {
+    let Some(uid) = &owner.metadata().uid else { return Outcome::default() };
     let dependents: Vec<Action> = view
         .owned_by(uid)
         .take(BATCH_MAX)
         .map(|dependent| without_references(dependent, |reference| reference.uid == *uid))
         .collect();
-    if dependents.is_empty() { vec![without_finalizer(owner, ORPHAN)] } else { dependents }
+    if !dependents.is_empty() {
+        return dependents.into();
+    }
+    // An aggregated server may have dependents too, so the sweep removes the finalizer.
+    if aggregated::servers(view).next().is_some() {
+        return Outcome { requeue_after: Some(SWEEP_PATIENCE), ..Outcome::default() };
+    }
+    vec![without_finalizer(owner, ORPHAN)].into()
 }
 
 /// `Foreground`: dependents are deleted, and the owner goes when none of those that block it is left.

@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, expect(clippy::needless_raw_string_hashes, reason = "expect-test writes them"))]
 
+mod aggregated;
 mod controller;
 mod manager;
 mod object;

@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::resources::{KEY_VALUES, NAMESPACE, NAMESPACES, PODS};
+use coracle_api::aggregation::CONTENT_REMAINING;
+use coracle_api::resources::{API_SERVICES, KEY_VALUES, NAMESPACE, NAMESPACES, PODS};
 use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{delete, list, patch_status, read, set_condition};
-use crate::{Action, Context, Controller, Outcome, Watch};
+use crate::object::{condition_status, delete, list, patch_status, read, set_condition};
+use crate::{Action, Context, Controller, Outcome, Watch, aggregated};
 
 /// How many objects are deleted at once; the manager takes no more.
 const BATCH_MAX: usize = 100;
@@ -28,7 +29,7 @@ impl Controller for NamespaceController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(NAMESPACES), Watch::every(terminating_namespace_of)]
+        vec![Watch::own(NAMESPACES), Watch::every(terminating_namespace_of), Watch::of(API_SERVICES, all_terminating)]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -42,7 +43,9 @@ impl Controller for NamespaceController {
         }
         let content = Content::of(context.view, &key.name);
         if content.is_empty() {
-            return vec![finalize(&object)].into();
+            let is_swept = condition_status(list(&value["status"]["conditions"]), CONTENT_REMAINING) == "False"
+                || aggregated::servers(context.view).next().is_none();
+            return Vec::from_iter(is_swept.then(|| finalize(&object))).into();
         }
         let deletions = content.deletions();
         if !deletions.is_empty() {
@@ -64,6 +67,11 @@ fn terminating_namespace_of(view: &View, object: &Object) -> Vec<ObjectKey> {
     let key = ObjectKey::new(NAMESPACES, "", namespace);
     let terminates = view.object(&key).is_some_and(|namespace| namespace.metadata().deletion_timestamp.is_some());
     if terminates { vec![key] } else { Vec::new() }
+}
+
+fn all_terminating(view: &View, _: &Object) -> Vec<ObjectKey> {
+    let all = view.list(&NAMESPACES, None);
+    all.filter(|one| one.metadata().deletion_timestamp.is_some()).map(|one| one.key().clone()).collect()
 }
 
 /// Whether the namespace still waits for this controller.

@@ -1,15 +1,16 @@
 //! Calls of webhooks and of aggregated API servers. `coracle-apiserver` says what to send and judges the answers.
 
 pub(crate) mod availability;
+pub(crate) mod sweeps;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_api::Status;
+use coracle_api::{Body, Request, Status};
 use coracle_apiserver::aggregator::{Backend, FRONT_PROXY};
 use coracle_apiserver::{WebhookCall, WebhookOutcome, WebhookScript};
-use coracle_network::extension::{Client, Server};
+use coracle_network::extension::{Client, Server, name_user};
 use futures_util::future::join_all;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
@@ -89,6 +90,30 @@ impl Process {
         let outcomes = self.shutdown.run_until_cancelled(join_all(calls.iter().map(|one| call(self, one)))).await;
         outcomes.filter(|_| !self.shutdown.is_cancelled()).ok_or_else(stopping)
     }
+
+    /// Sends one of this server's own requests to an aggregated API server.
+    async fn ask_aggregated(&self, backend: Backend, request: Request, timeout: Duration, bytes_max: usize) -> WebhookOutcome {
+        let server = self.extensions.server(backend).map_err(|status| status.message)?;
+        let request = to_http(&request).map_err(|error| error.to_string())?;
+        let fetching = Box::pin(self.extensions.client.fetch(&self.data_plane, &server, request, bytes_max));
+        tokio::time::timeout(timeout, fetching).await.unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+    }
+}
+
+fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error> {
+    let escaped = |text: &str| -> String {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
+        text.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
+    };
+    let query: Vec<_> = request.query.iter().map(|(name, value)| format!("{name}={}", escaped(value))).collect();
+    let mut sent = http::Request::builder()
+        .method(format!("{:?}", request.method).to_uppercase().as_str())
+        .uri(format!("{}?{}", escaped(&request.path), query.join("&")).trim_end_matches('?'))
+        .header(ACCEPT, request.accept.as_deref().unwrap_or("application/json"))
+        .header(CONTENT_TYPE, request.content_type.as_deref().unwrap_or("application/json"))
+        .body(if let Body::Value(value) = &request.body { value.to_string().into() } else { bytes::Bytes::new() })?;
+    name_user(sent.headers_mut(), &request.user)?;
+    Ok(sent)
 }
 
 async fn call(process: &Process, call: &WebhookCall) -> WebhookOutcome {

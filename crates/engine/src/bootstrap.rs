@@ -6,7 +6,7 @@ mod roles;
 use std::net::Ipv4Addr;
 
 use coracle_api::resources::{
-    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, ROLES, RUNTIME_CLASSES,
+    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, ROLES, RUNTIME_CLASSES,
     SERVICE_CIDRS, SERVICES,
 };
 use coracle_api::{GroupResource, ObjectKey};
@@ -71,6 +71,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     });
     add(SERVICE_CIDRS, "", range);
     front_proxy(options, &mut add);
+    flow_control(&mut add);
     let first = Ipv4Addr::from(u32::from(options.service_network) + 1);
     add(
         SERVICES,
@@ -87,6 +88,30 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     );
     endpoints(options, first, &mut add);
     objects
+}
+
+/// The mandatory objects of API Priority and Fairness, with Kubernetes' values.
+fn flow_control(add: &mut impl FnMut(GroupResource, &str, Value)) {
+    let limited = json!({"type": "Limited", "limited": {"nominalConcurrencyShares": 5, "limitResponse": {"type": "Reject"}}});
+    for (name, level, mut schema, groups) in [
+        ("exempt", json!({"type": "Exempt", "exempt": {}}), json!({"matchingPrecedence": 1}), &["system:masters"][..]),
+        (
+            "catch-all",
+            limited,
+            json!({"matchingPrecedence": 10_000, "distinguisherMethod": {"type": "ByUser"}}),
+            &["system:unauthenticated", "system:authenticated"],
+        ),
+    ] {
+        schema["priorityLevelConfiguration"] = json!({"name": name});
+        schema["rules"] = json!([{
+            "subjects": groups.iter().map(|group| json!({"kind": "Group", "group": {"name": group}})).collect::<Value>(),
+            "resourceRules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "namespaces": ["*"], "clusterScope": true}],
+            "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}],
+        }]);
+        for (resource, spec) in [(PRIORITY_LEVEL_CONFIGURATIONS, level), (FLOW_SCHEMAS, schema)] {
+            add(resource, "", json!({"metadata": {"name": name}, "spec": spec}));
+        }
+    }
 }
 
 /// The ConfigMap from which aggregated API servers learn how to recognise this server and its users, and the Role that reads it.

@@ -1,4 +1,4 @@
-//! A server that extends the API over TLS: a validating webhook at `/admit`, and an aggregated API of fish.
+//! A server that extends the API over TLS: a validating webhook at `/admit`, a conversion webhook at `/convert`, and an aggregated API of fish.
 //!
 //! The variables `CERTIFICATE`, `KEY` and `FRONT_PROXY_CA` hold PEM. The one fish has the name of the user that asks.
 
@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::env::var;
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
@@ -18,6 +19,8 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
 
 const VERSION: &str = "sea.example.com/v1";
+
+static IS_DELETED: AtomicBool = AtomicBool::new(false);
 
 pub(crate) async fn serve() -> Result<Infallible, Box<dyn Error>> {
     #[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
@@ -57,13 +60,26 @@ async fn answer(request: Request<Incoming>, is_front_proxy: bool) -> hyper::Resu
                 json!({"uid": asked["uid"], "allowed": asked["name"] != "forbidden", "warnings": ["seen"]});
             (200, sent)
         }
+        ("/convert", false) => {
+            let mut asked = sent["request"].take();
+            let mut objects = asked["objects"].take();
+            for object in objects.as_array_mut().into_iter().flatten() {
+                (object["apiVersion"], object["via"]) = (asked["desiredAPIVersion"].clone(), "webhook".into());
+            }
+            sent["response"] = json!({"uid": asked["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
+            (200, sent)
+        }
         ("/admit", true) | (_, false) => (401, Value::Null),
         ("/apis/sea.example.com/v1", _) => {
-            let fish = json!({"name": "fish", "namespaced": true, "kind": "Fish", "verbs": ["create", "list"]});
+            let fish = json!({"name": "fish", "namespaced": true, "kind": "Fish", "verbs": ["create", "delete", "list"]});
             (200, json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": VERSION, "resources": [fish]}))
         }
         _ if head.method == "POST" => (201, sent),
-        _ => (200, json!({"kind": "FishList", "apiVersion": VERSION, "items": [{"metadata": {"name": user}}]})),
+        _ => {
+            IS_DELETED.fetch_or(head.method == "DELETE", Ordering::Relaxed);
+            let fish = (!IS_DELETED.load(Ordering::Relaxed)).then(|| json!({"metadata": {"name": user, "namespace": "pond"}}));
+            (200, json!({"kind": "FishList", "apiVersion": VERSION, "items": fish.as_slice()}))
+        }
     };
     let response = Response::builder().status(status).header("content-type", "application/json");
     Ok(response.body(body.to_string().into()).expect("the head above is valid"))

@@ -1,6 +1,6 @@
 //! `metadata.managedFields`: who owns which fields of an object, and how every write but an apply changes that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use coracle_base::Timestamp;
@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use super::compare::{Comparison, compare};
 use super::field_set::FieldSet;
 use super::typed::Spec;
+use super::versions::{SamePaths, Versions};
 use crate::schema::{Schema, Shape, TypeId};
 
 /// How many `Update` entries an object keeps, as Kubernetes has it; older ones are thrown together.
@@ -123,6 +124,21 @@ pub(super) struct Entry {
     pub(super) fields: FieldSet,
 }
 
+/// The paths that a write changed.
+pub(super) struct Changes {
+    /// In the version of the request.
+    pub(super) own: Comparison,
+    /// In the versions whose paths differ, by `apiVersion`.
+    pub(super) elsewhere: BTreeMap<String, Comparison>,
+}
+
+impl Changes {
+    /// The paths in the version of an entry.
+    pub(super) fn of(&self, entry: &Entry) -> &Comparison {
+        self.elsewhere.get(&entry.api_version).unwrap_or(&self.own)
+    }
+}
+
 /// The entries of an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Managed {
@@ -182,20 +198,38 @@ impl Managed {
         set_managed_fields(object, self.encode());
     }
 
-    /// Takes fields from every manager; who is left with nothing is left out.
-    pub(super) fn take(&mut self, lost: impl Fn(&Identity, &FieldSet) -> Option<FieldSet>) {
-        self.entries.retain(|identity, entry| {
-            if let Some(rest) = lost(identity, &entry.fields) {
-                entry.fields = rest;
-            }
+    /// Takes the changed and the removed fields from every manager, and drops the empty entries.
+    pub(super) fn take(&mut self, write: &Changes) {
+        self.entries.retain(|_, entry| {
+            let Comparison { changed, removed } = write.of(entry);
+            entry.fields = entry.fields.difference(changed).difference(removed);
             !entry.fields.is_empty()
         });
     }
 
+    /// Compares the objects before and after a write in each other version that a manager has used.
+    pub(super) fn compare_elsewhere(
+        &self,
+        type_id: TypeId,
+        objects: [&Value; 2],
+        options: &UpdateOptions<'_>,
+        versions: &mut dyn Versions,
+    ) -> BTreeMap<String, Comparison> {
+        let used = self.entries.values().map(|entry| &entry.api_version);
+        let others: BTreeSet<_> = used.filter(|version| *version != options.api_version).collect();
+        let compare = |version: &String| {
+            let (schema, pair) = versions.convert(&objects, version)?;
+            let UpdateOptions { subresource, status_subresource, .. } = *options;
+            let comparison = compare_owned(&schema, type_id, pair.first(), pair.get(1)?, subresource, status_subresource);
+            Some((version.clone(), comparison))
+        };
+        others.into_iter().filter_map(compare).collect()
+    }
+
     /// Counts a write that changed an object for a manager.
-    fn update(&mut self, comparison: Comparison, options: &UpdateOptions<'_>) {
-        let Comparison { changed, removed } = comparison;
-        self.take(|_, fields| Some(fields.difference(&changed).difference(&removed)));
+    fn update(&mut self, write: Changes, options: &UpdateOptions<'_>) {
+        self.take(&write);
+        let changed = write.own.changed;
         if changed.is_empty() {
             return;
         }
@@ -298,6 +332,18 @@ pub fn track_update(
     new: &mut Value,
     options: &UpdateOptions<'_>,
 ) {
+    track_update_across(schema, type_id, live, new, options, &mut SamePaths);
+}
+
+/// [`track_update`] for a kind whose versions have different paths.
+pub fn track_update_across(
+    schema: &Schema,
+    type_id: TypeId,
+    live: Option<&Value>,
+    new: &mut Value,
+    options: &UpdateOptions<'_>,
+    versions: &mut dyn Versions,
+) {
     let before = live.and_then(managed_fields);
     // What a client read and sent back unchanged is what is there.
     let sent = take_managed_fields(new).filter(|sent| options.subresource.is_empty() && Some(sent) != before);
@@ -312,7 +358,9 @@ pub fn track_update(
     }
     let mut managed = given.unwrap_or_else(|| Managed::decode(before).unwrap_or_default());
     if live.is_none() || !managed.entries.is_empty() {
-        managed.update(comparison, options);
+        let elsewhere = live.map(|live| managed.compare_elsewhere(type_id, [live, new], options, versions));
+        let elsewhere = elsewhere.unwrap_or_default();
+        managed.update(Changes { own: comparison, elsewhere }, options);
     }
     managed.write(new);
 }
@@ -321,7 +369,7 @@ pub fn track_update(
 pub(super) fn synthetic(schema: &Schema, type_id: TypeId, live: &Value, options: &UpdateOptions<'_>) -> Managed {
     let mut managed = Managed::default();
     let comparison = compare_owned(schema, type_id, None, live, options.subresource, options.status_subresource);
-    managed.update(comparison, options);
+    managed.update(Changes { own: comparison, elsewhere: BTreeMap::new() }, options);
     managed
 }
 

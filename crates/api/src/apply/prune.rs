@@ -1,9 +1,13 @@
 //! Takes away what a manager applied before, does not apply any more, and nobody else owns.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use super::field_set::FieldSet;
 use super::typed::{Spec, field_set, with_named_fields, without};
+use super::managed_fields::Entry;
+use super::versions::Versions;
 use crate::schema::Schema;
 
 /// The merged object without the fields that were given up.
@@ -14,14 +18,65 @@ pub(super) fn prune(schema: &Schema, spec: Spec<'_>, merged: Value, last: &Field
     if last.difference(managed).is_empty() {
         return merged;
     }
-    let named = |set: &FieldSet| with_named_fields(schema, spec, set);
-    let paths = |value: Option<&Value>| value.map(|value| named(&field_set(schema, spec, value))).unwrap_or_default();
-    let last = named(last);
-    let all = paths(Some(&merged));
-    // First everything that was applied before goes, then what is owned comes back with what holds it ...
-    let kept = paths(without(schema, spec, &merged, &last).as_ref()).union(named(managed));
-    let pruned = without(schema, spec, &merged, &all.difference(&kept));
-    // ... and what this manager never applied comes back too: it is not its to take away.
-    let gone = all.difference(&paths(pruned.as_ref())).intersection(&last);
-    without(schema, spec, &merged, &gone).unwrap_or(merged)
+    let table = Table { schema, spec };
+    let pruned = table.restore(&merged, &table.remove(&merged, last), managed);
+    table.finish(merged, &pruned, last)
+}
+
+/// [`prune`] where the managers used several versions. `managed` has their paths by `apiVersion`. `None` without a conversion.
+pub(super) fn prune_across(
+    spec: Spec<'_>,
+    merged: &Value,
+    last: &Entry,
+    managed: &BTreeMap<&str, FieldSet>,
+    versions: &mut dyn Versions,
+) -> Option<Value> {
+    let mut convert = |object: &Value, version: &str| {
+        let (schema, mut objects) = versions.convert(&[object], version)?;
+        Some((schema, objects.pop()?))
+    };
+    let (schema, whole) = convert(merged, &last.api_version)?;
+    let table = Table { schema: &schema, spec };
+    let mut pruned = table.remove(&whole, &last.fields);
+    for (version, owned) in managed {
+        let (schema, whole) = convert(merged, version)?;
+        pruned = Table { schema: &schema, spec }.restore(&whole, &convert(&pruned, version)?.1, owned);
+    }
+    let pruned = table.finish(whole.clone(), &convert(&pruned, &last.api_version)?.1, &last.fields);
+    // A conversion may lose fields, so an object that loses none by pruning is not converted back.
+    if pruned == whole { Some(merged.clone()) } else { Some(convert(&pruned, merged["apiVersion"].as_str()?)?.1) }
+}
+
+/// The type of the objects in one version.
+#[derive(Clone, Copy)]
+struct Table<'a> {
+    schema: &'a Schema,
+    spec: Spec<'a>,
+}
+
+impl Table<'_> {
+    fn named(self, set: &FieldSet) -> FieldSet {
+        with_named_fields(self.schema, self.spec, set)
+    }
+
+    fn paths(self, value: &Value) -> FieldSet {
+        self.named(&field_set(self.schema, self.spec, value))
+    }
+
+    /// Step 1: removes all fields of the previous apply.
+    fn remove(self, merged: &Value, last: &FieldSet) -> Value {
+        without(self.schema, self.spec, merged, &self.named(last)).unwrap_or_default()
+    }
+
+    /// Step 2: puts back the owned fields and their parents.
+    fn restore(self, merged: &Value, pruned: &Value, owned: &FieldSet) -> Value {
+        let kept = self.paths(pruned).union(self.named(owned));
+        without(self.schema, self.spec, merged, &self.paths(merged).difference(&kept)).unwrap_or_default()
+    }
+
+    /// Step 3: puts back the fields that the manager never applied.
+    fn finish(self, merged: Value, pruned: &Value, last: &FieldSet) -> Value {
+        let gone = self.paths(&merged).difference(&self.paths(pruned)).intersection(&self.named(last));
+        without(self.schema, self.spec, &merged, &gone).unwrap_or(merged)
+    }
 }

@@ -86,6 +86,12 @@ fn lower_path(item: &mut Value) {
 }
 
 fn lower_definition(schema: &mut Value) {
+    // Kubernetes publishes a kind that keeps unknown fields as a bare object.
+    if schema["x-kubernetes-preserve-unknown-fields"] == true
+        && let Some(keywords) = schema.as_object_mut()
+    {
+        keywords.retain(|name, _| matches!(name.as_str(), "x-kubernetes-group-version-kind" | "x-kubernetes-selectable-fields"));
+    }
     // Quantity and IntOrString are strings in version 2.
     let kind =
         schema.get("type").cloned().unwrap_or(if schema["oneOf"].is_array() { "string" } else { "object" }.into());

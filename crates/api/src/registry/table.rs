@@ -30,6 +30,11 @@ pub(super) fn parse(text: &'static str, schema: &Schema) -> Vec<Resource> {
     resources
 }
 
+/// Whether a row has this plural or this kind.
+pub(super) fn has(text: &str, name: &str) -> bool {
+    text.lines().any(|line| [2, 4].into_iter().any(|column| line.split('\t').nth(column) == Some(name)))
+}
+
 fn row(line: &'static str, schema: &Schema) -> Resource {
     let mut cells = line.split('\t');
     let mut cell = || cells.next().unwrap_or_default();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES};
-use coracle_api::{Endpoint, Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_api::{Endpoint, Method, ObjectKey, Request, Response, Revision, UserInfo};
 use coracle_base::{Instant, Now};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ const FAILURES_MAX: u32 = 3;
 /// How many servers are asked at one time.
 const PROBES_MAX: usize = 32;
 
-/// A GET of a version's discovery document.
+/// A GET of a version's discovery document. After a success the driver also asks for [`Probe::OPENAPI`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     name: String,
@@ -40,6 +40,9 @@ impl Probe {
     pub const TIMEOUT: Duration = Duration::from_secs(5);
     /// The largest answer. An adapter for custom metrics lists thousands of resources.
     pub const ANSWER_BYTES_MAX: usize = 4 << 20;
+
+    /// The index of the OpenAPI documents of a server.
+    pub const OPENAPI: &str = "/openapi/v3";
 
     /// The user that the driver names to the server.
     pub fn user() -> UserInfo {
@@ -115,6 +118,13 @@ impl Checker {
         self.options.documents.retain(|name| self.watched.contains_key(name));
         self.has_writes = !writes.is_empty();
         (probes, writes)
+    }
+
+    /// Takes the answer to [`Probe::OPENAPI`]. A server without OpenAPI is available all the same.
+    pub fn described(&self, probe: &Probe, index: &Response) {
+        if self.watched.get(&probe.name).is_some_and(|watched| watched.backend == probe.backend) {
+            self.options.documents.insert_openapi(&probe.name, &index.value());
+        }
     }
 
     /// Takes the outcome of a probe. The driver gives one for each probe.

@@ -14,15 +14,44 @@ use crate::route::Run;
 
 /// How many resources of one version are kept.
 const RESOURCES_MAX: usize = 20_000;
+/// Kubernetes names a document by its SHA-512.
+const HASH_BYTES_MAX: usize = 128;
 
 /// The resources that aggregated API servers named when this member last asked, by the name of the APIService.
 #[derive(Debug, Default)]
-pub struct Documents(RwLock<BTreeMap<String, Vec<Value>>>);
+pub struct Documents(RwLock<BTreeMap<String, Document>>);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Document {
+    /// The resources as APIResourceDiscovery.
+    pub(super) resources: Arc<Vec<Value>>,
+    /// The hash of the OpenAPI v3 document, where the server has one. It may be empty.
+    openapi_hash: Option<String>,
+}
 
 impl Documents {
+    fn change(&self, name: &str, change: impl FnOnce(&mut Document)) {
+        change(self.0.write().unwrap_or_else(PoisonError::into_inner).entry(name.to_owned()).or_default());
+    }
+
     pub(super) fn insert(&self, name: &str, list: &Value) {
-        let resources = resources(list);
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), resources);
+        let resources = Arc::new(resources(list));
+        self.change(name, |document| document.resources = resources);
+    }
+
+    /// Takes the server's answer to `/openapi/v3`.
+    pub(super) fn insert_openapi(&self, name: &str, index: &Value) {
+        let (version, group) = name.split_once('.').unwrap_or_default();
+        let url = index["paths"][format!("apis/{group}/{version}")]["serverRelativeURL"].as_str();
+        let hash = url.map(|url| url.split_once("hash=").unwrap_or_default().1);
+        let hash = hash.map(|hash| hash.chars().take_while(char::is_ascii_alphanumeric).take(HASH_BYTES_MAX).collect());
+        self.change(name, |document| document.openapi_hash = hash);
+    }
+
+    /// `None` while the server is unavailable, or has not answered this member.
+    pub(super) fn of(&self, service: &ApiService) -> Option<Document> {
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        all.get(&service.name).filter(|_| service.is_available()).cloned()
     }
 
     pub(super) fn retain(&self, keep: impl Fn(&str) -> bool) {
@@ -31,17 +60,20 @@ impl Documents {
 
     /// The APIVersionDiscovery of an APIService. Clients skip a stale one with a warning.
     fn version(&self, service: &ApiService) -> Value {
-        match self
-            .0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&service.name)
-            .filter(|_| service.is_available())
-        {
-            Some(resources) => json!({"version": service.version, "resources": resources, "freshness": "Current"}),
+        match self.of(service) {
+            Some(found) => json!({"version": service.version, "resources": *found.resources, "freshness": "Current"}),
             None => json!({"version": service.version, "freshness": "Stale"}),
         }
     }
+}
+
+/// The path below `/openapi/v3/` of each version that an aggregated server has, with the hash of its document, if any.
+pub(crate) fn openapi_hashes(run: &Run<'_>) -> Vec<(String, Option<String>)> {
+    let entry = |service: Arc<ApiService>| {
+        let hash = run.options.documents.of(&service).and_then(|document| document.openapi_hash);
+        (format!("apis/{}/{}", service.group, service.version), hash)
+    };
+    ApiService::all(run.view).filter(|service| service.serving().is_some()).map(entry).collect()
 }
 
 /// An APIResourceList in the aggregated form. Only values of the right type carry over: one bad entry would break every client.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use coracle_api::resources::{API_SERVICES, NAMESPACES};
 use coracle_api::{Attributes, GroupVersion, Object, ObjectKey};
-use coracle_base::{Rng, Timestamp};
+use coracle_base::Timestamp;
 use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::metrics;
+use crate::{derived, metrics};
 
 /// The group of APIServices. It has no APIService, and discovery names it first.
 const GROUP: &str = "apiregistration.k8s.io";
@@ -74,10 +74,9 @@ pub(crate) fn entries(context: &Context<'_>) -> Vec<Arc<Object>> {
             return None;
         }
         let priorities = priorities(group);
-        let seed = name.bytes().fold(0, |seed, byte| Rng::seeded(seed ^ u64::from(byte)).next_u64());
         let mut value = json!({
             "metadata": {
-                "name": name, "uid": Rng::seeded(seed).uuid(), "creationTimestamp": created.rfc3339(),
+                "name": name, "uid": derived::uid(&name), "creationTimestamp": created.rfc3339(),
                 "labels": {"kube-aggregator.kubernetes.io/automanaged": if priorities == CUSTOM { "true" } else { "onstart" }},
             },
             "spec": {"version": version, "groupPriorityMinimum": priorities.0, "versionPriority": priorities.1},

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Fields::{All, Only};
+use coracle_api::apply::Versions;
+use coracle_api::schema::Schema;
 use coracle_api::{Attributes, Cause, Object, Revision, Status};
 use coracle_store::{View, Write};
 use serde_json::{Value, json};
 
 use super::{Custom, STAMP, STORED_VERSION};
-use crate::context::{Finish, Proposal};
-use crate::kinds::value::{items, restore, text};
+use crate::context::{Context, Finish, Proposal};
+use crate::kinds::value::{default, items, restore, text};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::{label, meta};
 use crate::verb::create::put;
@@ -112,6 +114,16 @@ impl Custom {
 
     /// Converts objects of any versions to this version, with at most one call of the webhook.
     pub(crate) fn convert(&self, calls: &mut Calls, objects: &mut [Value]) -> Result<(), Status> {
+        for object in self.convert_without_defaults(calls, objects)? {
+            if self.is_storage() {
+                self.version().rules.default(object);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the objects that had another version.
+    fn convert_without_defaults<'a>(&self, calls: &mut Calls, objects: &'a mut [Value]) -> Result<Vec<&'a mut Value>, Status> {
         let wanted = self.resource().gvk.api_version();
         let mut others: Vec<&mut Value> = objects.iter_mut().filter(|object| object["apiVersion"] != wanted).collect();
         if let Some(first) = others.first()
@@ -140,13 +152,10 @@ impl Custom {
                     .map_err(|why| failed(format!("returned invalid converted object at index {index}: {why}")))?;
             }
         }
-        for object in others {
-            *object = self.pruned(object)?;
-            if self.is_storage() {
-                self.version().rules.default(object);
-            }
+        for object in &mut others {
+            **object = self.pruned(object)?;
         }
-        Ok(())
+        Ok(others)
     }
 
     fn webhook(&self) -> Option<&Webhook> {
@@ -159,6 +168,34 @@ impl Custom {
             Some(Webhook { client, review_version: format!("apiextensions.k8s.io/{version}") })
         };
         self.compiled.webhook.get_or_init(read).as_ref()
+    }
+}
+
+/// Converts objects for the record of managed fields. Only a webhook can move a field, so other kinds convert nothing.
+pub(crate) struct Converter<'a, 'b> {
+    context: &'a mut Context<'b>,
+    /// The first failure, or the wait for the webhook. No call follows it, so each run makes its calls in the same order.
+    pub(crate) outcome: Result<(), Status>,
+}
+
+impl<'a, 'b> Converter<'a, 'b> {
+    pub(crate) fn new(context: &'a mut Context<'b>) -> Self {
+        Self { context, outcome: Ok(()) }
+    }
+}
+
+impl Versions for Converter<'_, '_> {
+    fn convert(&mut self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, Vec<Value>)> {
+        let custom = self.context.custom.filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
+        let version = api_version.strip_prefix(&*custom.definition.group_resource.group)?.strip_prefix('/')?;
+        let target = custom.in_version(version)?;
+        let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
+        for object in &mut objects {
+            // Pruning may have removed the metadata, and webhooks rely on it.
+            default(object, "metadata", json!({"name": self.context.path.name}));
+        }
+        self.outcome = target.convert_without_defaults(self.context.calls, &mut objects).map(drop);
+        self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), objects))
     }
 }
 

@@ -10,6 +10,7 @@ use coracle_base::Now;
 use coracle_store::Settlement;
 use serde_json::{Value, json};
 
+pub(crate) use self::allocation::ADDRESSES;
 use super::value::{default, default_zero, items, items_mut, object_mut, restore, set, text};
 use super::{descriptions, table};
 use crate::rules::{Column, Row, Rules, selectable};

@@ -2,16 +2,20 @@
 
 use std::sync::Arc;
 
+use coracle_api::apply::check_config;
+use coracle_api::patch::merge_patch;
+use coracle_api::schema::TypeId;
 use coracle_api::{Cause, Gvk, LabelSelector, Object, Status};
 use serde_json::{Value, json};
 
 use crate::context::{Context, Shape, Step};
 use crate::custom::{Custom, ScalePaths};
 use crate::error::{field_cause, required_cause};
+use crate::kinds::value::restore;
 use crate::request::options::WriteOptions;
 use crate::verb::create::{metadata_of, value_of};
 use crate::verb::get::current;
-use crate::verb::{patch, update as whole};
+use crate::verb::{apply, patch, update as whole};
 use crate::{admission, decode, managed_fields};
 
 fn paths_of(custom: Option<&Custom>) -> Option<&ScalePaths> {
@@ -64,7 +68,7 @@ pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "UpdateOptions", false)?;
     let old = &current(context)?;
     let scale = decode::of_kind(context, "autoscaling", "v1", "Scale", options.validation)?;
-    store(context, old, scale, &options)
+    store(context, old, scale, None, &options)
 }
 
 /// PATCH.
@@ -74,15 +78,44 @@ pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let old = &current(context)?;
     let before = scale_of(&value_of(context, old), context.custom);
     let scale_type = decode::type_of(context.registry, &Gvk::builtin("autoscaling", "v1", "Scale"))?;
-    let patched = patch::patched(context, kind, &before, scale_type)?;
+    let (patched, applied) = if kind == patch::Kind::Apply {
+        let (scale, object) = apply(context, old, scale_type, &options)?;
+        (scale, Some(object))
+    } else {
+        (patch::patched(context, kind, &before, scale_type)?, None)
+    };
     let scale = patch::decoded(context, kind, &patched, scale_type, options.validation)?;
-    store(context, old, scale, &options)
+    store(context, old, scale, applied.as_ref(), &options)
 }
 
+/// Applies the replicas of a Scale to the object, whose managers own that field. Returns the new Scale and the new object.
+fn apply(context: &mut Context<'_>, old: &Arc<Object>, scale_type: TypeId, options: &WriteOptions) -> Result<(Value, Value), Status> {
+    let wanted = apply::body(context.request)?;
+    check_config(context.registry.schema(), scale_type, &wanted, ("autoscaling/v1", "Scale"))?;
+    let mut config = decode::with_kind(context.resource, json!({}));
+    if let Some(replicas) = wanted["spec"]["replicas"].as_i64() {
+        set_replicas(context.custom, &mut config, replicas)?;
+    }
+    let before = value_of(context, old);
+    let mut object = apply::applied(context, Some(&before), &config, options)?;
+    managed_fields::forget_times(&mut object);
+    Ok((merge_patch(&scale_of(&object, context.custom), &wanted)?, object))
+}
+
+fn set_replicas(custom: Option<&Custom>, object: &mut Value, replicas: i64) -> Result<(), Status> {
+    match paths_of(custom) {
+        Some(paths) => paths.write(object, replicas)?,
+        None => object["spec"]["replicas"] = replicas.into(),
+    }
+    Ok(())
+}
+
+/// `applied` is the object after a server-side apply. Only its managed fields count.
 fn store(
     context: &mut Context<'_>,
     old: &Arc<Object>,
     mut scale: Value,
+    applied: Option<&Value>,
     options: &WriteOptions,
 ) -> Result<Step, Status> {
     let name = context.path.name.clone();
@@ -96,18 +129,19 @@ fn store(
         return Err(Status::invalid("autoscaling", "Scale", &name, causes));
     }
     admission::validate(context, &scale, Some(&before))?;
-    let replicas = scale["spec"]["replicas"].as_i64().unwrap_or(0);
-    match paths_of(context.custom) {
-        Some(paths) => paths.write(&mut value, replicas)?,
-        None => value["spec"]["replicas"] = replicas.into(),
-    }
+    set_replicas(context.custom, &mut value, scale["spec"]["replicas"].as_i64().unwrap_or(0))?;
     let metadata = metadata_of(&mut value);
     for field in ["resourceVersion", "uid"] {
         if let Some(stated) = scale["metadata"].get(field).filter(|stated| stated.as_str() != Some("")) {
             metadata.insert(field.into(), stated.clone());
         }
     }
-    whole::propose(context, value, old, options, managed_fields::Change::Update, Shape::Scale)
+    let mut change = managed_fields::Change::Update;
+    if let Some(applied) = applied {
+        restore(&mut value["metadata"], &applied["metadata"], "managedFields");
+        change = managed_fields::Change::Apply;
+    }
+    whole::propose(context, value, old, options, change, Shape::Scale)
 }
 
 fn wrong(scale: &Value, name: &str) -> Vec<Cause> {

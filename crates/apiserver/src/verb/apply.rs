@@ -6,6 +6,7 @@ use coracle_api::{Body, Request, Status, apply as applying, yaml};
 use serde_json::Value;
 
 use crate::context::{Context, Shape, Step};
+use crate::custom::Converter;
 use crate::decode::with_kind;
 use crate::error;
 use crate::managed_fields::Change;
@@ -25,16 +26,7 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
         value
     });
     let (schema, resource) = (context.registry.schema(), context.resource);
-    let apply = ApplyOptions {
-        manager: &options.manager,
-        force: options.force == Some(true),
-        api_version: &resource.gvk.api_version(),
-        kind: &resource.gvk.kind,
-        subresource: &context.path.subresource,
-        time: context.now.wall,
-        status_subresource: resource.subresource("status").is_some(),
-    };
-    let applied = applying::apply(schema, resource.type_id, before.as_ref(), &config, &apply)?;
+    let applied = applied(context, before.as_ref(), &config, options)?;
     let decoded = decode_value(schema, resource.type_id, &applied, Strictness::Ignore).map_err(|error| {
         let (kind, version) = (&resource.gvk.kind, &resource.gvk.group_version.version);
         Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {error}"))
@@ -53,6 +45,24 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
     }
 }
 
+/// The object that a configuration makes of `before`, with its managed fields.
+pub(crate) fn applied(context: &mut Context<'_>, before: Option<&Value>, config: &Value, options: &WriteOptions) -> Result<Value, Status> {
+    let (schema, resource) = (context.registry.schema(), context.resource);
+    let apply = ApplyOptions {
+        manager: &options.manager,
+        force: options.force == Some(true),
+        api_version: &resource.gvk.api_version(),
+        kind: &resource.gvk.kind,
+        subresource: &context.path.subresource,
+        time: context.now.wall,
+        status_subresource: resource.subresource("status").is_some(),
+    };
+    let mut converter = Converter::new(context);
+    let applied = applying::apply_across(schema, resource.type_id, before, config, &apply, &mut converter);
+    converter.outcome?;
+    Ok(applied?)
+}
+
 fn create(context: &mut Context<'_>, mut value: Value, options: &WriteOptions) -> Result<Step, Status> {
     let key = context.key();
     let metadata = metadata_of(&mut value);
@@ -65,7 +75,7 @@ fn create(context: &mut Context<'_>, mut value: Value, options: &WriteOptions) -
     create::propose(context, value, options, Change::Apply)
 }
 
-fn body(request: &Request) -> Result<Value, Status> {
+pub(crate) fn body(request: &Request) -> Result<Value, Status> {
     match &request.body {
         Body::Value(value) => Ok(value.clone()),
         Body::Bytes(bytes) => yaml::parse(bytes).map_err(|error| {

@@ -28,10 +28,10 @@ pub(crate) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     propose(context, value, &options, managed_fields::Change::Update)
 }
 
-/// The body's namespace must be the path's, or absent.
+/// The body's namespace must be the path's, or absent. The server drops the namespace of a cluster-scoped object.
 pub(crate) fn check_namespace(context: &Context<'_>, value: &Value) -> Result<(), Status> {
     let stated = value["metadata"]["namespace"].as_str().unwrap_or_default();
-    if stated.is_empty() || stated == context.path.namespace {
+    if !context.resource.namespaced || stated.is_empty() || stated == context.path.namespace {
         return Ok(());
     }
     Err(Status::bad_request("the namespace of the provided object does not match the namespace sent on the request"))
@@ -62,7 +62,7 @@ pub(crate) fn propose(
     let stated_version = states_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
     context.strategy.default(&mut value);
-    managed_fields::track(context, &mut value, None, options, change);
+    managed_fields::track(context, &mut value, None, options, change)?;
     if admission::mutates(context) {
         generated_name = mutate(context, &mut value, generated_name)?;
         crate::bounds::admit(context, &value, None)?;

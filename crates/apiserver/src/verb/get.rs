@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use coracle_api::{Object, Revision, Status};
 
-use crate::aggregator::local;
 use crate::context::{Context, Step};
-use crate::error;
+use crate::{derived, error};
 use crate::request::options::parse_revision;
 
 /// Answers with the object; a `resourceVersion` asks for a state at least that late.
@@ -16,7 +15,7 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
         return Ok(step);
     }
     let made_up = context.heartbeats.lease(context.view, &context.key());
-    let made_up = made_up.or_else(|| local::entries(context).into_iter().find(|entry| *entry.key() == context.key()));
+    let made_up = made_up.or_else(|| derived::objects(context, context.view).into_iter().find(|entry| *entry.key() == context.key()));
     let object = current(context).or_else(|status| made_up.ok_or(status))?;
     Ok(Step::Respond(context.presenter().object(200, &object)))
 }

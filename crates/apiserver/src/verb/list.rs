@@ -59,7 +59,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
     let mut objects: Vec<Arc<Object>> = Vec::new();
     let mut more = false;
     let mut made_up = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
-    made_up.extend(crate::aggregator::local::entries(context));
+    made_up.extend(crate::derived::objects(context, view));
     let mut presented: Vec<Arc<Object>>;
     let mut found = candidates(context, options, view, namespace, after);
     // A field selector sees a custom object as the client does: converted, and with the current defaults.

@@ -124,7 +124,7 @@ pub(crate) fn check_names(context: &Context<'_>, value: &Value) -> Result<(), St
     check_name(context, value)?;
     let namespace = &context.path.namespace;
     let stated = value["metadata"]["namespace"].as_str().unwrap_or_default();
-    if stated != namespace {
+    if context.resource.namespaced && !stated.is_empty() && stated != namespace {
         let message =
             format!("the namespace of the object ({stated}) does not match the namespace on the request ({namespace})");
         return Err(Status::bad_request(message));

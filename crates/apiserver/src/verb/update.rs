@@ -73,7 +73,7 @@ pub(crate) fn propose_from(
     crate::bounds::admit(context, &value, Some(&before))?;
     let strategy = context.strategy;
     strategy.default(&mut value);
-    managed_fields::track(context, &mut value, Some(&before), options, change);
+    managed_fields::track(context, &mut value, Some(&before), options, change)?;
     // A Scale was admitted as a Scale.
     if shape == Shape::Object && admission::mutate(context, &mut value, Some(&before))? {
         check_namespace(context, &value)?;
@@ -156,6 +156,8 @@ fn take_over(context: &Context<'_>, value: &mut Value, before: &Value, old: &Arc
     metadata.insert("resourceVersion".into(), old.revision().to_string().into());
     if context.resource.namespaced {
         metadata.insert("namespace".into(), key.namespace.to_string().into());
+    } else {
+        metadata.remove("namespace");
     }
     for field in SERVER_FIELDS {
         match before["metadata"].get(field) {

@@ -1,5 +1,7 @@
 //! APIServices: local entries, availability, requests that are passed on, and discovery.
 
+mod sweeps;
+
 use coracle_api::Method::{Delete, Get, Post};
 use coracle_api::{Request, Response, UserInfo};
 use coracle_apiserver::aggregator::Checker;
@@ -115,4 +117,18 @@ fn discovery_has_the_group_by_its_priority_and_its_resources_while_it_is_availab
     let fish = json!({"resource": "fish", "singularResource": "fish", "scope": "Namespaced", "verbs": ["list"],
         "responseKind": kind, "subresources": [{"subresource": "status", "responseKind": kind, "verbs": ["get"]}]});
     assert_eq!(server.response(ask).value()["items"][1]["versions"][1]["resources"], json!([fish]));
+}
+
+#[test]
+fn the_openapi_index_leads_to_the_document_of_a_server_that_has_one() {
+    let (mut server, mut checker) = sea();
+    deploy(&mut server);
+    let probe = checker.step(&server.view(), server.now).0.remove(0);
+    checker.answered(&probe, Ok(document()), server.now);
+    check(&mut server, &mut checker, Ok(document()));
+    let (name, entry) = ("apis/sea.example.com/v1", json!({"serverRelativeURL": "/openapi/v3/apis/sea.example.com/v1?hash=A1"}));
+    assert!(server.get("/openapi/v3")["paths"][name].is_null());
+    checker.described(&probe, &Response::json(200, json!({"paths": {name: entry}}).to_string()));
+    assert_eq!(server.get("/openapi/v3")["paths"][name], entry);
+    assert!(matches!(server.run(request(Get, &format!("/openapi/v3/{name}"))), Reply::Tunnel(_)));
 }

@@ -68,6 +68,12 @@ impl Server {
         assert_eq!(causes(self.merge(DEFINITION, json!({"spec": {"versions": versions}}))), ACCEPTED);
     }
 
+    /// A server-side apply. `manager` may be followed by more of the query.
+    fn apply_as(&mut self, manager: &str, path: &str, config: Value) -> Response {
+        let patch = request(Method::Patch, &format!("{path}?fieldManager={manager}"));
+        self.response(patch.content_type("application/apply-patch+yaml").json(config))
+    }
+
     #[track_caller]
     fn try_foo(&mut self, spec: &str) -> Vec<String> {
         causes(self.send(Method::Post, &format!("{FOOS}?dryRun=All"), foo("tried", spec)))
@@ -374,4 +380,27 @@ fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
         yaml("{type: array, items: {type: object, additionalProperties: {type: string}}}"),
         "{created}"
     );
+}
+
+#[test]
+fn an_apply_of_a_scale_contends_for_the_replicas_of_the_object() {
+    let mut scaled = version("properties: {size: {type: integer}, other: {type: integer}}");
+    scaled["subresources"]["scale"] = yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
+    let (mut server, path) = (Server::defining(&[scaled]), format!("{FOO}/scale"));
+    let scale = yaml("{apiVersion: autoscaling/v1, kind: Scale, spec: {replicas: 3}}");
+    server.apply_as("chart", FOO, foo("a", "{size: 1, other: 1}"));
+    assert_eq!(server.apply_as("scaler", &path, foo("a", "{size: 3}")).status, 400);
+    assert_eq!(server.apply_as("scaler", &path, scale.clone()).status, 409);
+    assert_eq!(server.apply_as("scaler&force=true", &path, scale).value()["spec"]["replicas"], 3);
+    assert_eq!(server.get(FOO)["spec"], yaml("{size: 3, other: 1}"));
+    let refusal = server.apply_as("chart", FOO, foo("a", "{size: 1}")).failure().unwrap();
+    assert!(refusal.message.ends_with(r#""scaler" with subresource "scale": .spec.size"#), "{refusal}");
+}
+
+#[test]
+fn openapi_v2_shows_a_kind_that_keeps_unknown_fields_as_a_bare_object() {
+    let mut open = version("");
+    open["schema"]["openAPIV3Schema"]["x-kubernetes-preserve-unknown-fields"] = true.into();
+    let expected = yaml("{type: object, x-kubernetes-group-version-kind: [{group: ex.io, version: v1, kind: Foo}]}");
+    assert_eq!(Server::defining(&[open]).get("/openapi/v2")["definitions"]["io.ex.v1.Foo"], expected);
 }

@@ -7,6 +7,7 @@ mod behaviour;
 mod bounds;
 mod custom;
 mod external_ips;
+mod extras;
 mod harness;
 mod hostile;
 mod jobs;

@@ -4,10 +4,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use coracle_api::{Method, Request, Response};
 use coracle_apiserver::aggregator::{Checker, Probe};
-use coracle_apiserver::{WebhookCall, WebhookOutcome};
-use coracle_network::extension::name_user;
+use coracle_apiserver::WebhookOutcome;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
@@ -33,7 +32,12 @@ pub(crate) async fn check(process: Arc<Process>) {
         tokio::select! {
             biased;
             () = process.shutdown.cancelled() => return,
-            Some((probe, outcome)) = probing.next() => checker.answered(&probe, outcome, process.now()),
+            Some((probe, outcome, index)) = probing.next() => {
+                checker.answered(&probe, outcome, process.now());
+                if let Some(index) = index {
+                    checker.described(&probe, &index);
+                }
+            }
             true = async { views.wait_for(|view| Checker::last_change(view) != seen).await.is_ok() } => {}
             Ok(()) = leads.changed() => {}
             () = tokio::time::sleep(rest.unwrap_or_default()), if rest.is_some() => {}
@@ -41,15 +45,13 @@ pub(crate) async fn check(process: Arc<Process>) {
     }
 }
 
-async fn ask(process: &Process, probe: Probe) -> (Probe, WebhookOutcome) {
-    let asking = Box::pin(async {
-        let server = process.extensions.server(probe.backend.clone()).map_err(|status| status.message)?;
-        let request =
-            http::Request::get(&probe.path).header(http::header::ACCEPT, "application/json").body(Bytes::new());
-        let mut request = request.map_err(|error| error.to_string())?;
-        name_user(request.headers_mut(), &Probe::user()).map_err(|error| error.to_string())?;
-        process.extensions.client.fetch(&process.data_plane, &server, request, Probe::ANSWER_BYTES_MAX).await
-    });
-    let outcome = tokio::time::timeout(Probe::TIMEOUT, asking).await;
-    (probe, outcome.unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into())))
+/// The outcome of a probe, and the server's OpenAPI index.
+async fn ask(process: &Process, probe: Probe) -> (Probe, WebhookOutcome, Option<Response>) {
+    let get = |path: &str| {
+        let request = Request::new(Method::Get, path, Probe::user());
+        process.ask_aggregated(probe.backend.clone(), request, Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX)
+    };
+    let outcome = get(&probe.path).await;
+    let index = if outcome.as_ref().is_ok_and(Response::is_success) { get(Probe::OPENAPI).await.ok() } else { None };
+    (probe, outcome, index)
 }

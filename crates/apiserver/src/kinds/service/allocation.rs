@@ -15,7 +15,7 @@ use crate::strategy::StrategyContext;
 use crate::validation::field::{Causes, FieldPath};
 
 /// The pool of cluster addresses; a value is an address as a number.
-const ADDRESSES: &str = "service-addresses";
+pub(crate) const ADDRESSES: &str = "service-addresses";
 /// The pool of node ports.
 const NODE_PORTS: &str = "node-ports";
 

@@ -25,7 +25,9 @@ fn converter(spoil: fn(&mut Value)) -> WebhookScript {
         let mut objects = request["objects"].clone();
         for object in objects.as_array_mut().unwrap() {
             object["apiVersion"] = request["desiredAPIVersion"].clone();
-            object["spec"] = json!({"old": object["spec"]["new"], "new": object["spec"]["old"]});
+            let spec = object["spec"].take();
+            let renamed = [("old", "new"), ("new", "old"), ("both", "both")].into_iter();
+            object["spec"] = renamed.filter_map(|(to, from)| Some((to, spec.get(from)?.clone()))).collect();
             spoil(object);
         }
         json!({"result": {"status": "Success"}, "convertedObjects": objects})
@@ -123,4 +125,42 @@ fn an_admission_webhook_mutates_the_version_that_its_rule_names() {
         .webhooks
         .insert("a.ex.io".into(), WebhookScript::patch(|_| yaml("[{op: replace, path: /spec/new, value: 7}]")));
     assert_eq!(server.ok(Method::Post, FOOS, foo("b", "{old: 1}"))["spec"], yaml("{old: 7}"));
+}
+
+fn foo_v2(name: &str, spec: &str) -> Value {
+    let mut object = foo(name, spec);
+    object["apiVersion"] = "ex.io/v2".into();
+    object
+}
+
+#[test]
+fn managers_of_different_versions_contend_for_a_renamed_field() {
+    let mut server = converting();
+    let refusal = server.apply_as("new", FOO_V2, foo_v2("a", "{new: 2}")).failure().unwrap();
+    assert!(refusal.message.ends_with(r#""probe" using ex.io/v1: .spec.old"#), "{refusal}");
+    assert_eq!(server.apply_as("new&force=true", FOO_V2, foo_v2("a", "{new: 2}")).status, 200);
+    let record = server.merge(FOO, yaml("{spec: {old: 3}}")).value()["metadata"]["managedFields"].to_string();
+    assert!(record.contains("f:old") && !record.contains("f:new"), "{record}");
+}
+
+#[test]
+fn an_applier_that_changes_its_version_gives_up_a_renamed_field_unless_another_manager_owns_it() {
+    let mut server = converting();
+    for (name, left) in [("alone", "{both: 1}"), ("shared", "{new: 1, both: 1}")] {
+        let path = format!("{FOOS_V2}/{name}");
+        server.apply_as("chart", &format!("{FOOS}/{name}"), foo(name, "{old: 1, both: 1}"));
+        if name == "shared" {
+            server.apply_as("other", &path, foo_v2(name, "{new: 1}"));
+        }
+        assert_eq!(server.apply_as("chart", &path, foo_v2(name, "{both: 1}")).value()["spec"], yaml(left));
+    }
+}
+
+#[test]
+fn a_broken_webhook_stops_an_apply_but_no_update_of_the_storage_version() {
+    let mut server = converting();
+    server.merge(FOO_V2, yaml("{spec: {new: 2}}"));
+    server.webhooks.clear();
+    assert_eq!(server.apply_as("chart", FOO, foo("a", "{old: 3}")).status, 500);
+    assert_eq!(server.merge(FOO, yaml("{spec: {old: 3}}")).status, 200);
 }

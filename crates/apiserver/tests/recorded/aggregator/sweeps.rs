@@ -1,0 +1,113 @@
+//! Owners and namespaces across two servers. The aggregated one is a second server with a custom resource.
+
+use coracle_api::Method::{Delete, Get, Post};
+use coracle_apiserver::aggregator::Sweep;
+use serde_json::{Value, json};
+
+use super::{FISH, check, deploy, register, sea};
+use crate::harness::{MAPS, Reply, Server, names};
+
+struct Pair {
+    own: Server,
+    sea: Server,
+}
+
+impl Pair {
+    fn new() -> Self {
+        let ((mut own, mut checker), mut sea) = (sea(), Server::new());
+        // The two servers must draw different uids.
+        sea.rng = sea.rng.fork();
+        let definition = json!({"metadata": {"name": "fish.sea.example.com"}, "spec": {
+            "group": "sea.example.com", "scope": "Namespaced", "names": {"kind": "Fish", "plural": "fish"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
+        let definition = sea.ok(Post, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition);
+        sea.establish(&definition);
+        deploy(&mut own);
+        check(&mut own, &mut checker, Ok(sea.send(Get, "/apis/sea.example.com/v1", Value::Null)));
+        Self { own, sea }
+    }
+
+    fn fish(&mut self, name: &str, owners: &[&Value]) -> Value {
+        self.sea.ok(Post, FISH, json!({"apiVersion": "sea.example.com/v1", "kind": "Fish", "metadata": metadata(name, owners)}))
+    }
+
+    fn map(&mut self, name: &str, owners: &[&Value]) -> Value {
+        self.own.ok(Post, MAPS, json!({"metadata": metadata(name, owners)}))
+    }
+
+    fn begin(&self) -> Sweep {
+        Sweep::new(&self.own.options, self.own.view(), self.own.now.wall).unwrap()
+    }
+
+    /// Sweeps until nothing changes, and returns the names of the ConfigMaps and the fish.
+    fn finish(&mut self, mut sweep: Sweep) -> Vec<String> {
+        while let Some(request) = sweep.request() {
+            match self.own.run(request.clone()) {
+                Reply::Response(response) => sweep.answered(&response),
+                _ => sweep.answered(&self.sea.response(request)),
+            }
+        }
+        if sweep.rest() == Sweep::PAUSE {
+            return self.sweep();
+        }
+        [names(&self.own.get(MAPS)), names(&self.sea.get("/apis/sea.example.com/v1/fish"))].concat()
+    }
+
+    fn sweep(&mut self) -> Vec<String> {
+        self.finish(self.begin())
+    }
+}
+
+fn metadata(name: &str, owners: &[&Value]) -> Value {
+    let reference = |owner: &&Value| {
+        json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": owner["metadata"]["name"],
+            "uid": owner["metadata"]["uid"], "blockOwnerDeletion": true})
+    };
+    json!({"name": name, "ownerReferences": owners.iter().map(reference).collect::<Value>()})
+}
+
+#[test]
+fn dependents_follow_their_last_owner_from_one_server_to_the_other() {
+    let mut pair = Pair::new();
+    let early = pair.begin();
+    let (root, other) = (pair.map("root", &[]), pair.fish("other", &[]));
+    let child = pair.fish("child", &[&root]);
+    pair.map("leaf", &[&child]);
+    pair.fish("shared", &[&root, &other]);
+    assert_eq!(pair.finish(early).len(), 5, "an owner that is newer than the sweep is not gone");
+    pair.own.ok(Delete, &format!("{MAPS}/root"), Value::Null);
+    assert_eq!(pair.sweep(), ["other", "shared"]);
+}
+
+#[test]
+fn orphans_stay_and_a_foreground_deletion_ends() {
+    let mut pair = Pair::new();
+    let (map, fish, first) = (pair.map("map", &[]), pair.fish("fish", &[]), pair.fish("first", &[]));
+    pair.fish("of-map", &[&map]);
+    pair.map("of-fish", &[&fish]);
+    pair.map("of-first", &[&first]);
+    pair.own.ok(Delete, &format!("{MAPS}/map?propagationPolicy=Orphan"), Value::Null);
+    pair.sea.ok(Delete, &format!("{FISH}/fish?propagationPolicy=Orphan"), Value::Null);
+    pair.sea.ok(Delete, &format!("{FISH}/first?propagationPolicy=Foreground"), Value::Null);
+    assert_eq!(pair.sweep(), ["of-fish", "of-map"]);
+}
+
+#[test]
+fn a_terminating_namespace_loses_its_objects_and_names_a_server_that_does_not_answer() {
+    const POND: &str = "/api/v1/namespaces/pond";
+    let mut pair = Pair::new();
+    for server in [&mut pair.own, &mut pair.sea] {
+        server.ok(Post, "/api/v1/namespaces", json!({"metadata": {"name": "pond"}}));
+    }
+    let mut fish = pair.fish("stays", &[]);
+    fish["metadata"] = json!({"name": "goes"});
+    pair.sea.ok(Post, &FISH.replace("default", "pond"), fish);
+    pair.own.ok(Delete, POND, Value::Null);
+    register(&mut pair.own, "custom.metrics.k8s.io", "v1");
+    assert_eq!(pair.sweep(), ["stays"]);
+    assert_eq!(pair.own.get(POND)["status"]["conditions"][0]["status"], "False");
+    register(&mut pair.own, "lake.example.com", "v1");
+    pair.sweep();
+    let why = r#"APIService "v1.lake.example.com" is not available; mend it or delete it"#;
+    assert_eq!(pair.own.get(POND)["status"]["conditions"][0]["message"], why);
+}
