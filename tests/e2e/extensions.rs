@@ -35,7 +35,8 @@ fn deploy(cluster: &User) -> String {
 
 fn converts(cluster: &User, bundle: &str) {
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"via": {"type": "string"}}}});
-    let versions = ["v1", "v2"].map(|name| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema}));
+    let versions =
+        ["v1", "v2"].map(|name| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema}));
     let client = json!({"caBundle": bundle, "service": {"namespace": "default", "name": "sea", "path": "/convert"}});
     let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "boats.example.com"},

@@ -12,5 +12,7 @@ pub const CONTENT_REMAINING: &str = "NamespaceAggregatedContentRemaining";
 /// The metrics APIs store none, so a broken metrics server holds up no deletion. Built-in groups stay with this server.
 pub fn may_store(service: &Value) -> bool {
     let group = service["spec"]["group"].as_str().unwrap_or_default();
-    service["spec"]["service"].is_object() && !group.ends_with(".metrics.k8s.io") && !Registry::builtin().is_reserved(group)
+    service["spec"]["service"].is_object()
+        && !group.ends_with(".metrics.k8s.io")
+        && !Registry::builtin().is_reserved(group)
 }

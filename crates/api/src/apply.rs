@@ -27,7 +27,9 @@ use self::typed::{Spec, field_set};
 
 pub use check::Misfit;
 pub use field_set::FieldSet;
-pub use managed_fields::{Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_update, track_update_across};
+pub use managed_fields::{
+    Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_update, track_update_across,
+};
 pub use mutation::mutate;
 pub use path::{PathElement, Scalar};
 pub use typed::to_field_set;
@@ -191,7 +193,12 @@ pub fn apply_across(
 }
 
 /// Refuses a configuration that no live object could take. `expected` is its `apiVersion` and its kind.
-pub fn check_config(schema: &Schema, type_id: TypeId, config: &Value, expected: (&str, &str)) -> Result<(), ApplyError> {
+pub fn check_config(
+    schema: &Schema,
+    type_id: TypeId,
+    config: &Value,
+    expected: (&str, &str),
+) -> Result<(), ApplyError> {
     let text = |name: &str| config.get(name).and_then(Value::as_str).unwrap_or_default();
     let kind = go_kind(text("apiVersion"), text("kind"));
     if (text("apiVersion"), text("kind")) != expected {
@@ -287,7 +294,14 @@ impl Apply<'_> {
         Ok(object)
     }
 
-    fn prune(&self, object: Value, previous: &Entry, mine: &FieldSet, others: &Managed, versions: &mut dyn Versions) -> Value {
+    fn prune(
+        &self,
+        object: Value,
+        previous: &Entry,
+        mine: &FieldSet,
+        others: &Managed,
+        versions: &mut dyn Versions,
+    ) -> Value {
         let mut owned = BTreeMap::from([(self.options.api_version, mine.clone())]);
         for entry in others.entries.values() {
             let fields = owned.entry(entry.api_version.as_str()).or_default();

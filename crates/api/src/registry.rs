@@ -106,10 +106,7 @@ impl Registry {
     pub fn builtin() -> Self {
         static BUILTIN: LazyLock<Registry> = LazyLock::new(|| {
             let schema = Schema::builtin();
-            let resources = table::parse(
-                PUBLISHED,
-                &schema,
-            );
+            let resources = table::parse(PUBLISHED, &schema);
             Registry::new(schema, resources)
         });
         BUILTIN.clone()
@@ -272,7 +269,8 @@ impl Registry {
 
     /// Words for a client that asked for a plural or a kind of Kubernetes in vain. `None` for other names.
     pub fn why_unserved(&self, name: &str) -> Option<String> {
-        let served = self.tables.resources.iter().filter(|one| one.group_resource.resource == name || one.gvk.kind == name);
+        let served =
+            self.tables.resources.iter().filter(|one| one.group_resource.resource == name || one.gvk.kind == name);
         let versions: Vec<_> = served.map(|resource| resource.gvk.api_version()).collect();
         if !versions.is_empty() {
             return Some(format!("Coracle serves {name} only in {}", versions.join(" and ")));

@@ -11,8 +11,8 @@ use coracle_api::openapi::{self, DescriptionTable, v2};
 use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status};
 
 use crate::aggregator;
-use crate::route::Run;
 use crate::request::negotiate::{clauses, not_acceptable};
+use crate::route::Run;
 
 /// The documents of the built-in kinds, made when one is first asked for: most programs that embed a cluster never do.
 #[derive(Debug)]
@@ -92,7 +92,8 @@ impl Documents {
 
     fn index(&self, registry: &Registry, aggregated: Vec<(String, Option<String>)>) -> Vec<u8> {
         let all = registry.group_versions().into_iter();
-        let mut hashes: BTreeMap<_, _> = all.map(|one| (openapi::document_path(one), self.hash(registry, one))).collect();
+        let mut hashes: BTreeMap<_, _> =
+            all.map(|one| (openapi::document_path(one), self.hash(registry, one))).collect();
         for (path, hash) in aggregated {
             hashes.remove(&path);
             hashes.extend(hash.map(|hash| (path, hash)));
@@ -136,7 +137,9 @@ pub(crate) fn answer(run: &Run<'_>) -> Result<Response, Status> {
     let documents = options.openapi.documents(&options.git_version);
     let (group, version) = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
         ["v2"] => return documents.version_2(registry, request),
-        ["v3"] => return Ok(Response::text(200, Bytes::from(documents.index(registry, aggregator::openapi_hashes(run))))),
+        ["v3"] => {
+            return Ok(Response::text(200, Bytes::from(documents.index(registry, aggregator::openapi_hashes(run)))));
+        }
         ["v3", "api", version] => ("", version),
         ["v3", "apis", group, version] => (group, version),
         _ => return Err(Status::unknown_path()),

@@ -9,7 +9,9 @@ use serde_json::Value;
 
 /// The APIServices whose servers may store objects.
 pub(crate) fn servers(view: &View) -> impl Iterator<Item = Arc<Value>> {
-    view.list(&API_SERVICES, None).filter_map(|service| view.decode::<Value>(service)).filter(|service| may_store(service))
+    view.list(&API_SERVICES, None)
+        .filter_map(|service| view.decode::<Value>(service))
+        .filter(|service| may_store(service))
 }
 
 #[cfg(test)]

@@ -596,7 +596,11 @@ fn path_in(registry: &Registry, object: &Value) -> ClusterResult<String> {
     let resource = version.as_ref().and_then(|v| registry.by_gvk(&v.group, &v.version, &kind));
     let Some(resource) = resource else {
         let is_custom = version.is_some_and(|version| registry.may_define(&version.group));
-        let advice = if is_custom { Some("install its CustomResourceDefinition first".to_owned()) } else { registry.why_unserved(&kind) };
+        let advice = if is_custom {
+            Some("install its CustomResourceDefinition first".to_owned())
+        } else {
+            registry.why_unserved(&kind)
+        };
         let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
         let message = format!("no matches for kind {kind:?} in version {api_version:?}{advice}");
         return Err(Error::new(ErrorKind::Api, message));

@@ -92,7 +92,13 @@ impl Process {
     }
 
     /// Sends one of this server's own requests to an aggregated API server.
-    async fn ask_aggregated(&self, backend: Backend, request: Request, timeout: Duration, bytes_max: usize) -> WebhookOutcome {
+    async fn ask_aggregated(
+        &self,
+        backend: Backend,
+        request: Request,
+        timeout: Duration,
+        bytes_max: usize,
+    ) -> WebhookOutcome {
         let server = self.extensions.server(backend).map_err(|status| status.message)?;
         let request = to_http(&request).map_err(|error| error.to_string())?;
         let fetching = Box::pin(self.extensions.client.fetch(&self.data_plane, &server, request, bytes_max));

@@ -6,8 +6,8 @@ mod roles;
 use std::net::Ipv4Addr;
 
 use coracle_api::resources::{
-    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, ROLES, RUNTIME_CLASSES,
-    SERVICE_CIDRS, SERVICES,
+    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, FLOW_SCHEMAS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES,
+    PRIORITY_LEVEL_CONFIGURATIONS, ROLES, RUNTIME_CLASSES, SERVICE_CIDRS, SERVICES,
 };
 use coracle_api::{GroupResource, ObjectKey};
 use coracle_apiserver::ServerOptions;
@@ -92,7 +92,8 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
 
 /// The mandatory objects of API Priority and Fairness, with Kubernetes' values.
 fn flow_control(add: &mut impl FnMut(GroupResource, &str, Value)) {
-    let limited = json!({"type": "Limited", "limited": {"nominalConcurrencyShares": 5, "limitResponse": {"type": "Reject"}}});
+    let limited =
+        json!({"type": "Limited", "limited": {"nominalConcurrencyShares": 5, "limitResponse": {"type": "Reject"}}});
     for (name, level, mut schema, groups) in [
         ("exempt", json!({"type": "Exempt", "exempt": {}}), json!({"matchingPrecedence": 1}), &["system:masters"][..]),
         (

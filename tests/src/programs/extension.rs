@@ -66,18 +66,21 @@ async fn answer(request: Request<Incoming>, is_front_proxy: bool) -> hyper::Resu
             for object in objects.as_array_mut().into_iter().flatten() {
                 (object["apiVersion"], object["via"]) = (asked["desiredAPIVersion"].clone(), "webhook".into());
             }
-            sent["response"] = json!({"uid": asked["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
+            sent["response"] =
+                json!({"uid": asked["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
             (200, sent)
         }
         ("/admit", true) | (_, false) => (401, Value::Null),
         ("/apis/sea.example.com/v1", _) => {
-            let fish = json!({"name": "fish", "namespaced": true, "kind": "Fish", "verbs": ["create", "delete", "list"]});
+            let fish =
+                json!({"name": "fish", "namespaced": true, "kind": "Fish", "verbs": ["create", "delete", "list"]});
             (200, json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": VERSION, "resources": [fish]}))
         }
         _ if head.method == "POST" => (201, sent),
         _ => {
             IS_DELETED.fetch_or(head.method == "DELETE", Ordering::Relaxed);
-            let fish = (!IS_DELETED.load(Ordering::Relaxed)).then(|| json!({"metadata": {"name": user, "namespace": "pond"}}));
+            let fish =
+                (!IS_DELETED.load(Ordering::Relaxed)).then(|| json!({"metadata": {"name": user, "namespace": "pond"}}));
             (200, json!({"kind": "FishList", "apiVersion": VERSION, "items": fish.as_slice()}))
         }
     };

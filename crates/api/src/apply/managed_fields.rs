@@ -220,7 +220,8 @@ impl Managed {
         let compare = |version: &String| {
             let (schema, pair) = versions.convert(&objects, version)?;
             let UpdateOptions { subresource, status_subresource, .. } = *options;
-            let comparison = compare_owned(&schema, type_id, pair.first(), pair.get(1)?, subresource, status_subresource);
+            let comparison =
+                compare_owned(&schema, type_id, pair.first(), pair.get(1)?, subresource, status_subresource);
             Some((version.clone(), comparison))
         };
         others.into_iter().filter_map(compare).collect()

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::field_set::FieldSet;
-use super::typed::{Spec, field_set, with_named_fields, without};
 use super::managed_fields::Entry;
+use super::typed::{Spec, field_set, with_named_fields, without};
 use super::versions::Versions;
 use crate::schema::Schema;
 

@@ -90,7 +90,9 @@ fn lower_definition(schema: &mut Value) {
     if schema["x-kubernetes-preserve-unknown-fields"] == true
         && let Some(keywords) = schema.as_object_mut()
     {
-        keywords.retain(|name, _| matches!(name.as_str(), "x-kubernetes-group-version-kind" | "x-kubernetes-selectable-fields"));
+        keywords.retain(|name, _| {
+            matches!(name.as_str(), "x-kubernetes-group-version-kind" | "x-kubernetes-selectable-fields")
+        });
     }
     // Quantity and IntOrString are strings in version 2.
     let kind =

@@ -66,7 +66,9 @@ impl Item {
     fn patch(&self, field: &str, value: Value) -> Request {
         let mut metadata = self.preconditions();
         metadata[field] = value;
-        request(Method::Patch, &self.path).content_type("application/merge-patch+json").json(json!({"metadata": metadata}))
+        request(Method::Patch, &self.path)
+            .content_type("application/merge-patch+json")
+            .json(json!({"metadata": metadata}))
     }
 
     fn delete(&self) -> Request {
@@ -176,7 +178,10 @@ impl Sweep {
                     lists.insert((service.group.clone(), collection.plural.clone()), collection.clone());
                 }
                 if has("get") {
-                    kinds.insert((service.group.clone(), text(&resource["responseKind"], "kind").to_owned()), collection);
+                    kinds.insert(
+                        (service.group.clone(), text(&resource["responseKind"], "kind").to_owned()),
+                        collection,
+                    );
                 }
             }
         }
@@ -214,8 +219,12 @@ impl Sweep {
         }
         Some(match self.tasks.last()? {
             Task::List(Collection { api_version, plural, .. }, token) => Request {
-                accept: Some("application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json".into()),
-                ..request(Method::Get, &format!("/apis/{api_version}/{plural}")).query("limit", "500").query("continue", token)
+                accept: Some(
+                    "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json".into(),
+                ),
+                ..request(Method::Get, &format!("/apis/{api_version}/{plural}"))
+                    .query("limit", "500")
+                    .query("continue", token)
             },
             Task::Find(path, _) => request(Method::Get, path),
             Task::Write(request) => Request::clone(request),
@@ -252,7 +261,8 @@ impl Sweep {
             return;
         }
         for object in items(&page, "items") {
-            let [namespace, name, version] = ["namespace", "name", "resourceVersion"].map(|field| text(&object["metadata"], field));
+            let [namespace, name, version] =
+                ["namespace", "name", "resourceVersion"].map(|field| text(&object["metadata"], field));
             let Some(path) = collection.path(namespace, name) else { continue };
             let namespace = if collection.namespaced { namespace } else { "" };
             let metadata = Metadata { labels: BTreeMap::new(), ..Metadata::of(object) };
@@ -327,7 +337,8 @@ impl Sweep {
             }
         }
         let has_lost = kept.len() < references.len();
-        if !is_deleted && (self.terminating.contains_key(&item.namespace) || has_lost && kept.is_empty() && !is_orphan) {
+        if !is_deleted && (self.terminating.contains_key(&item.namespace) || has_lost && kept.is_empty() && !is_orphan)
+        {
             return Some(item.delete());
         }
         has_lost.then(|| item.patch("ownerReferences", json!(kept)))
@@ -351,7 +362,9 @@ impl Sweep {
         let (status, reason, message) = match (&self.failure, self.terminating.get(&**name)?) {
             (Some(why), _) => ("Unknown", "DiscoveryFailed", why.clone()),
             (None, 0) => ("False", "ContentRemoved", "Aggregated API servers have no objects here".to_owned()),
-            (None, count) => ("True", "SomeResourcesRemain", format!("Aggregated API servers have {count} resource instances")),
+            (None, count) => {
+                ("True", "SomeResourcesRemain", format!("Aggregated API servers have {count} resource instances"))
+            }
         };
         let is_current = |one: &Value| one["type"] == CONTENT_REMAINING && one["message"] == message;
         if items(&namespace.value(None)["status"], "conditions").iter().any(is_current) {

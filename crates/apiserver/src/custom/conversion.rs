@@ -123,7 +123,11 @@ impl Custom {
     }
 
     /// Returns the objects that had another version.
-    fn convert_without_defaults<'a>(&self, calls: &mut Calls, objects: &'a mut [Value]) -> Result<Vec<&'a mut Value>, Status> {
+    fn convert_without_defaults<'a>(
+        &self,
+        calls: &mut Calls,
+        objects: &'a mut [Value],
+    ) -> Result<Vec<&'a mut Value>, Status> {
         let wanted = self.resource().gvk.api_version();
         let mut others: Vec<&mut Value> = objects.iter_mut().filter(|object| object["apiVersion"] != wanted).collect();
         if let Some(first) = others.first()

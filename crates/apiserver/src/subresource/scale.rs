@@ -89,7 +89,12 @@ pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
 }
 
 /// Applies the replicas of a Scale to the object, whose managers own that field. Returns the new Scale and the new object.
-fn apply(context: &mut Context<'_>, old: &Arc<Object>, scale_type: TypeId, options: &WriteOptions) -> Result<(Value, Value), Status> {
+fn apply(
+    context: &mut Context<'_>,
+    old: &Arc<Object>,
+    scale_type: TypeId,
+    options: &WriteOptions,
+) -> Result<(Value, Value), Status> {
     let wanted = apply::body(context.request)?;
     check_config(context.registry.schema(), scale_type, &wanted, ("autoscaling/v1", "Scale"))?;
     let mut config = decode::with_kind(context.resource, json!({}));

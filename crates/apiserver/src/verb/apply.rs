@@ -46,7 +46,12 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
 }
 
 /// The object that a configuration makes of `before`, with its managed fields.
-pub(crate) fn applied(context: &mut Context<'_>, before: Option<&Value>, config: &Value, options: &WriteOptions) -> Result<Value, Status> {
+pub(crate) fn applied(
+    context: &mut Context<'_>,
+    before: Option<&Value>,
+    config: &Value,
+    options: &WriteOptions,
+) -> Result<Value, Status> {
     let (schema, resource) = (context.registry.schema(), context.resource);
     let apply = ApplyOptions {
         manager: &options.manager,

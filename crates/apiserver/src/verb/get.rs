@@ -5,8 +5,8 @@ use std::sync::Arc;
 use coracle_api::{Object, Revision, Status};
 
 use crate::context::{Context, Step};
-use crate::{derived, error};
 use crate::request::options::parse_revision;
+use crate::{derived, error};
 
 /// Answers with the object; a `resourceVersion` asks for a state at least that late.
 pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
@@ -15,7 +15,8 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
         return Ok(step);
     }
     let made_up = context.heartbeats.lease(context.view, &context.key());
-    let made_up = made_up.or_else(|| derived::objects(context, context.view).into_iter().find(|entry| *entry.key() == context.key()));
+    let made_up = made_up
+        .or_else(|| derived::objects(context, context.view).into_iter().find(|entry| *entry.key() == context.key()));
     let object = current(context).or_else(|status| made_up.ok_or(status))?;
     Ok(Step::Respond(context.presenter().object(200, &object)))
 }

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use coracle_api::{Method, Request, Response};
-use coracle_apiserver::aggregator::{Checker, Probe};
 use coracle_apiserver::WebhookOutcome;
+use coracle_apiserver::aggregator::{Checker, Probe};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 

@@ -28,7 +28,11 @@ impl Pair {
     }
 
     fn fish(&mut self, name: &str, owners: &[&Value]) -> Value {
-        self.sea.ok(Post, FISH, json!({"apiVersion": "sea.example.com/v1", "kind": "Fish", "metadata": metadata(name, owners)}))
+        self.sea.ok(
+            Post,
+            FISH,
+            json!({"apiVersion": "sea.example.com/v1", "kind": "Fish", "metadata": metadata(name, owners)}),
+        )
     }
 
     fn map(&mut self, name: &str, owners: &[&Value]) -> Value {
