@@ -43,7 +43,7 @@ mod role_binding;
 mod runtime_class;
 mod scale;
 mod secret;
-mod service;
+pub(crate) mod service;
 mod service_account;
 pub(crate) mod signing_request;
 mod stateful_set;

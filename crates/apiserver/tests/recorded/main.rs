@@ -8,6 +8,7 @@ mod bounds;
 mod budgets;
 mod custom;
 mod external_ips;
+mod extras;
 mod harness;
 mod hostile;
 mod jobs;

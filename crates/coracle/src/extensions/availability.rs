@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use coracle_api::{Method, Request, Response};
 use coracle_apiserver::WebhookOutcome;
 use coracle_apiserver::aggregator::{Checker, Probe};
 use futures_util::StreamExt as _;
@@ -31,7 +32,12 @@ pub(crate) async fn check(process: Arc<Process>) {
         tokio::select! {
             biased;
             () = process.shutdown.cancelled() => return,
-            Some((probe, outcome)) = probing.next() => checker.answered(&probe, outcome, process.now()),
+            Some((probe, outcome, index)) = probing.next() => {
+                checker.answered(&probe, outcome, process.now());
+                if let Some(index) = index {
+                    checker.described(&probe, &index);
+                }
+            }
             true = async { views.wait_for(|view| Checker::last_change(view) != seen).await.is_ok() } => {}
             Ok(()) = leads.changed() => {}
             () = tokio::time::sleep(rest.unwrap_or_default()), if rest.is_some() => {}
@@ -39,7 +45,13 @@ pub(crate) async fn check(process: Arc<Process>) {
     }
 }
 
-async fn ask(process: &Process, probe: Probe) -> (Probe, WebhookOutcome) {
-    let outcome = process.fetch_aggregated(probe.backend.clone(), &probe.path, &Probe::user()).await;
-    (probe, outcome)
+/// The outcome of a probe, and the server's OpenAPI index.
+async fn ask(process: &Process, probe: Probe) -> (Probe, WebhookOutcome, Option<Response>) {
+    let get = |path: &str| {
+        let request = Request::new(Method::Get, path, Probe::user());
+        process.ask_aggregated(probe.backend.clone(), request, Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX)
+    };
+    let outcome = get(&probe.path).await;
+    let index = if outcome.as_ref().is_ok_and(Response::is_success) { get(Probe::OPENAPI).await.ok() } else { None };
+    (probe, outcome, index)
 }
