@@ -61,7 +61,7 @@ fn counts(millions: u32) -> String {
     )
 }
 
-/// Prints its environment, and the file `greeting` of its first folder.
+/// Prints its environment, and the file `greeting` of its first volume.
 const READS: &str = r#"(module
     (import "wasi_snapshot_preview1" "environ_sizes_get" (func $sizes (param i32 i32) (result i32)))
     (import "wasi_snapshot_preview1" "environ_get" (func $environ (param i32 i32) (result i32)))
@@ -95,14 +95,14 @@ const READS: &str = r#"(module
                 (then (call $print (local.get $text) (call $length (local.get $text)))))
             (local.set $i (i32.add (local.get $i) (i32.const 1)))
             (br_if $next (i32.lt_u (local.get $i) (local.get $count))))
-        (if (call $open (i32.const 3) (i32.const 0) (i32.const 64) (i32.const 8) (i32.const 0)
+        (if (call $open (i32.const 4) (i32.const 0) (i32.const 64) (i32.const 8) (i32.const 0)
                 (i64.const 2) (i64.const 0) (i32.const 0) (i32.const 40)) (then unreachable))
         (i32.store (i32.const 0) (i32.const 8192))
         (i32.store (i32.const 4) (i32.const 256))
         (if (call $read (i32.load (i32.const 40)) (i32.const 0) (i32.const 1) (i32.const 16)) (then unreachable))
         (call $print (i32.const 8192) (i32.load (i32.const 16)))))"#;
 
-/// Writes the file `greeting` into its first folder.
+/// Writes the file `greeting` into its first volume.
 const WRITES: &str = r#"(module
     (import "wasi_snapshot_preview1" "path_open"
         (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
@@ -111,7 +111,7 @@ const WRITES: &str = r#"(module
     (data (i32.const 64) "greeting")
     (data (i32.const 128) "hello from another container")
     (func (export "_start")
-        (if (call $open (i32.const 3) (i32.const 0) (i32.const 64) (i32.const 8) (i32.const 1)
+        (if (call $open (i32.const 4) (i32.const 0) (i32.const 64) (i32.const 8) (i32.const 1)
                 (i64.const 64) (i64.const 0) (i32.const 0) (i32.const 40)) (then unreachable))
         (i32.store (i32.const 0) (i32.const 128))
         (i32.store (i32.const 4) (i32.const 28))

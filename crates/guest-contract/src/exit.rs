@@ -74,6 +74,11 @@ pub fn interrupted() -> Exit {
     code(INTERRUPTED)
 }
 
+/// The exit code for the argument of `proc_exit`: its lowest eight bits, as in POSIX. So `exit(-1)` is 255.
+pub fn status(given: u32) -> i32 {
+    i32::from(given as u8)
+}
+
 /// The end of a guest that exited with this code.
 pub fn code(code: i32) -> Exit {
     Exit { code, signal: None, reason: None, message: None, log_tail: None }

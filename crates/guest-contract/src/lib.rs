@@ -17,5 +17,5 @@ mod surroundings;
 
 pub use absent::{absent, absent_exit};
 pub use memory::{Held, InstanceMemory, MemoryAccount, MemoryExceeded, NodeMemory};
-pub use program::{has_start, is_component, not_wasm};
-pub use surroundings::{arguments, environment, name_terminal};
+pub use program::{code_size, has_start, is_component, not_wasm};
+pub use surroundings::{absolute, arguments, environment, name_terminal, working_dir};

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use wasmtime::ResourceLimiter;
 
+/// The most linear memories of one instance. Each reserves 4 GiB of address space, however small it is.
+const MEMORIES_MAX: usize = 32;
 /// The size of a table element in bytes.
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
 
@@ -39,12 +41,25 @@ pub enum MemoryExceeded {
         /// The container's limit in bytes.
         limit: u64,
     },
+    /// The container's limit is below the initial size of the program's memories and tables.
+    #[error("memory limit of {limit} bytes exceeded: the program asks for {} MiB at its start", mebibytes(*.needs))]
+    AtStart {
+        /// The container's limit in bytes.
+        limit: u64,
+        /// The bytes that the instance needs at least.
+        needs: u64,
+    },
     /// The limit of all guests of the node.
     #[error("the node's {limit} bytes of memory for Wasm guests are used up")]
     Node {
         /// The node's limit in bytes.
         limit: u64,
     },
+}
+
+/// Rounds up to a tenth, so that the figure suffices as a limit.
+fn mebibytes(bytes: u64) -> f64 {
+    bytes.saturating_mul(10).div_ceil(1 << 20) as f64 / 10.0
 }
 
 /// Adds unless the sum would be over the limit.
@@ -136,6 +151,18 @@ impl InstanceMemory {
         Ok(true)
     }
 
+    /// Charges a memory or a table that grows from `current` to `desired` bytes. wasmtime creates each by growing it from nothing.
+    fn resize(&mut self, current: usize, desired: usize) -> wasmtime::Result<bool> {
+        let needs = self.held.saturating_add(desired as u64);
+        match self.account.limit() {
+            Some(limit) if current == 0 && needs > limit => {
+                self.last = 0;
+                Err(wasmtime::Error::new(MemoryExceeded::AtStart { limit, needs }))
+            }
+            _ => self.grow(desired.saturating_sub(current)),
+        }
+    }
+
     fn undo(&mut self) {
         self.account.shrink(self.last);
         self.held -= self.last;
@@ -151,8 +178,11 @@ impl Drop for InstanceMemory {
 
 impl ResourceLimiter for InstanceMemory {
     fn memory_growing(&mut self, current: usize, desired: usize, _maximum: Option<usize>) -> wasmtime::Result<bool> {
-        self.grow(desired.saturating_sub(current))
+        self.resize(current, desired)
     }
+
+    fn memories(&self) -> usize {
+ MEMORIES_MAX }
 
     fn memory_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {
         self.undo();
@@ -160,7 +190,7 @@ impl ResourceLimiter for InstanceMemory {
     }
 
     fn table_growing(&mut self, current: usize, desired: usize, _maximum: Option<usize>) -> wasmtime::Result<bool> {
-        self.grow(desired.saturating_sub(current).saturating_mul(TABLE_ELEMENT_BYTES))
+        self.resize(current.saturating_mul(TABLE_ELEMENT_BYTES), desired.saturating_mul(TABLE_ELEMENT_BYTES))
     }
 
     fn table_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {

@@ -19,11 +19,33 @@ pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) ->
     program.iter().chain(further).cloned().collect()
 }
 
+/// The working directory that the container or else its image names, as an [`absolute`] path. `None`: neither names one, and it is `/`.
+pub fn working_dir(spec: &ContainerSpec, of_image: &str) -> Option<String> {
+    spec.working_dir.as_deref().into_iter().chain([of_image]).find(|dir| !dir.is_empty()).map(absolute)
+}
+
+/// A guest's path from its root, without `.`, `..` and empty parts.
+pub fn absolute(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => _ = parts.pop(),
+            name => parts.push(name),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
 /// The variables of a container's program: `HOSTNAME`, which container runtimes set, those of the image (`NAME=value`), and those of the
-/// container, which replace the others of the same name.
+/// container, which replace the others of the same name. `PWD` names a `workingDir`, because wasi-libc starts every program in `/`.
 pub fn environment(spec: &ContainerSpec, sandbox: &Sandbox, image: &[String]) -> Vec<(String, String)> {
     let mut env = vec![("HOSTNAME".to_owned(), sandbox.hostname.clone())];
     env.extend(image.iter().filter_map(|text| text.split_once('=')).map(|(n, v)| (n.to_owned(), v.to_owned())));
+    if let Some(dir) = working_dir(spec, "") {
+        env.retain(|(name, _)| name != "PWD");
+        env.push(("PWD".to_owned(), dir));
+    }
     env.retain(|(name, _)| spec.env.iter().all(|(own, _)| own != name));
     env.extend(spec.env.iter().cloned());
     if spec.terminal.tty {

@@ -426,6 +426,14 @@ impl Container {
         }
     }
 
+    /// The runtime compiles the image before it creates the instance.
+    pub(crate) fn compiling(&mut self, pod: &PodView, id: &ContainerId, message: String, context: &mut Context<'_>) {
+        if self.step == (Step::Creating { instance: id.instance }) {
+            self.event(pod, context, EventType::Normal, reasons::COMPILING, message.clone());
+            self.waiting = Some((reasons::COMPILING, message));
+        }
+    }
+
     /// The runtime started the instance, or not.
     pub(crate) fn start_answered(
         &mut self,
@@ -484,6 +492,7 @@ impl Container {
         };
         let falls_back = self.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
         let message = exit.message.filter(|message| !message.is_empty());
+        let message = message.filter(|message| !falls_back || message != crate::runtime::EXIT_STATUS_UNKNOWN);
         let message = message.or_else(|| exit.log_tail.filter(|tail| falls_back && exit.code != 0 && !tail.is_empty()));
         if let Some(before) = self.terminated.take() {
             self.last = Some(before);

@@ -493,6 +493,14 @@ impl PodWorker {
         }
     }
 
+    /// The runtime compiles a container's image.
+    pub(crate) fn compiling(&mut self, id: &ContainerId, message: String, context: &mut Context<'_>) {
+        let pod = Arc::clone(&self.pod);
+        if let Some(container) = self.container(&id.container) {
+            container.compiling(&pod, id, message, context);
+        }
+    }
+
     /// A container was started, or why not.
     pub(crate) fn started(&mut self, id: &ContainerId, result: Result<(), ContainerError>, context: &mut Context<'_>) {
         let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else { return };

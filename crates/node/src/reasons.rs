@@ -1,6 +1,8 @@
 //! The reasons that the agent gives, of Events, waiting and terminated containers, and conditions: Kubernetes' own words.
 
 pub(crate) const BACK_OFF: &str = "BackOff";
+/// Coracle's own: Kubernetes compiles no images.
+pub(crate) const COMPILING: &str = "Compiling";
 pub(crate) const COMPLETED: &str = "Completed";
 pub(crate) const CONTAINER_CREATING: &str = "ContainerCreating";
 pub(crate) const CONTAINER_RUNTIME_IS_HEALTHY: &str = "ContainerRuntimeIsHealthy";

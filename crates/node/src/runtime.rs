@@ -204,6 +204,10 @@ pub struct Exit {
     pub log_tail: Option<String>,
 }
 
+/// The [`Exit::message`] of a WebAssembly component whose status was lost. `FallbackToLogsOnError` prefers the log to it.
+pub const EXIT_STATUS_UNKNOWN: &str =
+    "the program reported a failure without a status: WASI's `exit` knows only success and failure";
+
 /// How much of a log a termination message holds at most, as in Kubernetes.
 pub const LOG_TAIL_BYTES: usize = 2048;
 /// How many lines of it.
@@ -297,6 +301,13 @@ pub enum RuntimeEvent {
         volume: String,
         /// What came of it.
         result: Result<(), String>,
+    },
+    /// The creation of a container waits for the compilation of a large image. [`RuntimeEvent::ContainerCreated`] follows.
+    Compiling {
+        /// Which instance.
+        id: ContainerId,
+        /// A sentence for the pod's status and an Event, with the image and its size.
+        message: String,
     },
     /// A container was created, or why not.
     ContainerCreated {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_guest_contract::{absolute, working_dir};
 use coracle_node::runtime::{ContainerSpec, Mount, Sandbox, VolumeSource};
 
 use crate::folder::{Entry, FOLDER_BYTES_MAX, File, Folder, resolve};
@@ -61,8 +62,8 @@ impl Pod {
                 }
             }
         }
-        let message = if let Some(there) = mounted_above(&preopens, &spec.termination_message_path) {
-            there
+        let message = if let Some((mount, path)) = mounted_above(&preopens, &spec.termination_message_path) {
+            (mount.folder.clone(), path)
         } else {
             let (folder, name) = place(&mut made, &spec.termination_message_path)?;
             folder.create(&name).map_err(|_| format!("make the termination message: {name} is there already"))?;
@@ -72,8 +73,10 @@ impl Pod {
             if preopens.iter().any(|preopen| preopen.guest.trim_end_matches('/') == guest.trim_end_matches('/')) {
                 return Err(format!("cannot put a file into {guest}, where a volume is mounted"));
             }
-            preopens.push(Preopen { folder, path: String::new(), guest, read_only: false });
+            let read_only = guest == "/" && spec.security.read_only_root;
+            preopens.push(Preopen { folder, path: String::new(), guest, read_only });
         }
+        add_root(&mut preopens, spec)?;
         Ok((preopens, message))
     }
 
@@ -96,6 +99,33 @@ impl Pod {
     }
 }
 
+/// Adds the container's private `/`, and makes its working directory the first folder, as in production.
+fn add_root(preopens: &mut Vec<Preopen>, spec: &ContainerSpec) -> Result<(), String> {
+    let start = working_dir(spec, "").unwrap_or_else(|| "/".to_owned());
+    let mut paths: Vec<String> = preopens.iter().map(|preopen| absolute(&preopen.guest)).collect();
+    if paths.iter().all(|path| path != "/") {
+        let (folder, read_only) = (Folder::new(FOLDER_BYTES_MAX), spec.security.read_only_root);
+        for path in paths.iter().map(String::as_str).chain(["/tmp", start.as_str()]) {
+            folder.create_folders(&path[1..]).map_err(|_| format!("cannot make {path}"))?;
+        }
+        preopens.push(Preopen { folder, path: String::new(), guest: "/".to_owned(), read_only });
+        paths.push("/".to_owned());
+    }
+    if let Some(index) = paths.iter().position(|path| *path == start) {
+        preopens[..=index].rotate_right(1);
+        return Ok(());
+    }
+    let entered = mounted_above(preopens, &start).and_then(|(above, path)| {
+        let (folder, read_only) = (above.folder.clone(), above.read_only);
+        if !read_only {
+            folder.create_folders(&path).ok()?;
+        }
+        matches!(folder.find(&path), Ok(Entry::Folder(_))).then(|| Preopen { folder, path, guest: start.clone(), read_only })
+    });
+    preopens.insert(0, entered.ok_or_else(|| format!("enter the working directory {start}: it is no folder"))?);
+    Ok(())
+}
+
 enum Mounted {
     Folder(Preopen),
     File(File),
@@ -113,12 +143,12 @@ fn place(made: &mut BTreeMap<String, Folder>, guest_path: &str) -> Result<(Folde
 }
 
 /// The folder and path of a guest's path, if it is in a mount.
-fn mounted_above(preopens: &[Preopen], guest_path: &str) -> Option<(Folder, String)> {
+fn mounted_above<'a>(preopens: &'a [Preopen], guest_path: &str) -> Option<(&'a Preopen, String)> {
     let rest = |preopen: &Preopen| {
         let below = guest_path.strip_prefix(preopen.guest.trim_end_matches('/'))?;
         below.strip_prefix('/').map(str::to_owned)
     };
     let inside = preopens.iter().filter_map(|preopen| Some((preopen, rest(preopen)?)));
     let (mount, rest) = inside.max_by_key(|(preopen, _)| preopen.guest.len())?;
-    Some((mount.folder.clone(), resolve(&mount.path, &rest).ok()?))
+    Some((mount, resolve(&mount.path, &rest).ok()?))
 }

@@ -3,18 +3,17 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coracle_node::runtime::{ContainerId, ContainerSpec, Exit, LogStream, Terminal as TerminalSpec};
+use coracle_node::runtime::{ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, Terminal as TerminalSpec};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
 use wasmtime::component::Accessor;
-use wasmtime_wasi::I32Exit;
 
 use crate::account::Account;
 use crate::exit;
 use crate::flow::{Flow, FromGuest, GuestIn};
 use crate::guest::{Environment, Guest, Stdio, settle_last_fuel};
 use crate::platform::Platform;
-use crate::program::{Command, Linked, Program};
+use crate::program::{Code, Command, Entry, Program};
 use crate::service;
 use crate::shared::Shared;
 use crate::slices::Sliced;
@@ -180,16 +179,16 @@ impl Container {
         self.over.send_replace(true);
     }
 
-    pub(crate) fn store(&self, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
-        self.environment.store(&self.program, &self.account, shared)
+    pub(crate) fn store(&self, code: &Code, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
+        self.environment.store(code, &self.account, shared)
     }
 
     /// A store for the instance that is the container's program: it alone reads the input.
-    fn own_store(&self, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
-        let Some(input) = &self.input else { return self.store(shared) };
+    fn own_store(&self, code: &Code, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
+        let Some(input) = &self.input else { return self.store(code, shared) };
         let stdin = GuestIn { flow: input.flow.clone(), terminal: self.environment.outputs.terminal };
         let environment = Environment { stdio: Stdio::Open(stdin), ..self.environment.clone() };
-        environment.store(&self.program, &self.account, shared)
+        environment.store(code, &self.account, shared)
     }
 
     pub(crate) fn stderr(&self, shared: &Shared) -> Log {
@@ -210,34 +209,28 @@ pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
 
 /// Runs a container to its end. The permit is for its one instance, or for a service's start.
 pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit: OwnedSemaphorePermit) -> Exit {
-    let exit = match container.program.linked.clone() {
-        Ok(Linked::Module(pre)) => command(shared, container, Entry::Module(pre), permit).await,
-        Ok(Linked::Command(pre)) => command(shared, container, Entry::Command(pre), permit).await,
-        Ok(Linked::Service { handler, start }) => {
-            let started = if let Some(start) = start {
-                command(shared, container, Entry::Command(start), permit).await
-            } else {
-                // Its requests have permits of their own.
-                drop(permit);
-                exit::code(0)
-            };
-            if started.code == 0 { service::serve(shared, container, handler).await } else { started }
+    let mut exit = command(shared, container, permit).await;
+    if container.program.code().handler().is_some() {
+        // A service's start succeeds or fails by design: no status is lost.
+        exit.message.take_if(|message| message == EXIT_STATUS_UNKNOWN);
+        if exit.code == 0 {
+            exit = service::serve(shared, container).await;
         }
-        Err(missing) => exit::failed(&missing),
-    };
+    }
     let path = container.termination_message.clone();
     let left = tokio::task::spawn_blocking(move || volume::termination_message(&path)).await.ok().flatten();
     Exit { message: left.or(exit.message), ..exit }
 }
 
-/// Where an instance is entered.
-pub(crate) enum Entry {
-    Module(wasmtime::InstancePre<Guest>),
-    Command(Command),
-}
-
-async fn command(shared: &Arc<Shared>, container: &Arc<Container>, entry: Entry, permit: OwnedSemaphorePermit) -> Exit {
-    let store = match container.own_store(shared) {
+/// Runs a command, or a service's start if it has one.
+async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: OwnedSemaphorePermit) -> Exit {
+    let code = container.program.code();
+    let entry = match code.entry() {
+        Ok(Some(entry)) => entry,
+        Ok(None) => return exit::code(0),
+        Err(missing) => return exit::failed(&missing),
+    };
+    let store = match container.own_store(&code, shared) {
         Ok(store) => store,
         Err(error) => return exit::failed(&format!("{error:#}")),
     };
@@ -278,7 +271,7 @@ pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Re
 
 /// `wasi:cli/run` knows only success and failure.
 fn ended(result: Result<(), ()>) -> wasmtime::Result<()> {
-    result.map_err(|()| I32Exit(1).into())
+    result.map_err(|()| exit::Failure.into())
 }
 
 async fn call(entry: Entry, store: &mut Store<Guest>) -> wasmtime::Result<()> {

@@ -6,8 +6,9 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
 use coracle_guest_contract::offers::Calls;
-use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
+use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig, Strategy};
 
+use crate::exit;
 use crate::guest::Guest;
 use crate::permits::Permits;
 use crate::platform;
@@ -19,6 +20,10 @@ use crate::surroundings;
 const CORE_INSTANCES_EACH: u32 = 6;
 /// Tables that one guest may have.
 const TABLES_EACH: u32 = 4;
+/// The elements of one table. Go has one for each function, and a large program exceeds wasmtime's default of 20,000.
+const TABLE_ELEMENTS_MAX: usize = 200_000;
+/// wasmtime's own bytes for one instance, which include 32 for each function in a table.
+const INSTANCE_BYTES_MAX: usize = 8 << 20;
 /// Heaps for garbage collected guests at one time. Each reserves address space whether it is used or not.
 const GC_HEAPS_MAX: u32 = 64;
 /// Memory of a pooled slot that is cleared by writing zeros instead of being given back to the operating system.
@@ -51,6 +56,8 @@ pub(crate) struct Engines {
     concurrent: OnceLock<Result<Arc<Flavor>, String>>,
     /// For containers that ask for fuel.
     metered: OnceLock<Result<Arc<Flavor>, String>>,
+    /// For quick code: the counterparts of `plain` and `concurrent`.
+    quick: [OnceLock<Result<Arc<Flavor>, String>>; 2],
     max_instances: u32,
     instances: Arc<Permits>,
     slicing: Slicing,
@@ -60,7 +67,7 @@ impl Engines {
     pub(crate) fn new(max_instances: u32, slicing: Slicing) -> Self {
         let instances = Arc::new(Permits::new(max_instances as usize));
         let [plain, concurrent, metered] = [const { OnceLock::new() }; 3];
-        Self { plain, concurrent, metered, max_instances, instances, slicing }
+        Self { plain, concurrent, metered, quick: [const { OnceLock::new() }; 2], max_instances, instances, slicing }
     }
 
     /// The permits of instances, as many as there may be at one time.
@@ -75,14 +82,27 @@ impl Engines {
             (Metering::Off, Calls::Concurrent) => &self.concurrent,
             (Metering::On, _) => &self.metered,
         };
+        self.once(flavor, || match metering {
+            Metering::Off => self.start_pooled(calls),
+            // Not pooled: few ask for fuel, clusters under virtual time are small, and another pool would reserve as much address
+            // space again.
+            Metering::On => Flavor::new(None, metering, Calls::Concurrent, Strategy::Cranelift),
+        })
+    }
+
+    /// The engine that compiles with Winch. It has no pool, because it makes instances only until the optimised code is ready.
+    pub(crate) fn quick(&self, calls: Calls) -> Result<Arc<Flavor>, String> {
+        let flavor = &self.quick[usize::from(calls == Calls::Concurrent)];
+        self.once(flavor, || Flavor::new(None, Metering::Off, calls, Strategy::Winch))
+    }
+
+    fn once(
+        &self,
+        flavor: &OnceLock<Result<Arc<Flavor>, String>>,
+        start: impl FnOnce() -> wasmtime::Result<Flavor>,
+    ) -> Result<Arc<Flavor>, String> {
         let started = flavor.get_or_init(|| {
-            let flavor = match metering {
-                Metering::Off => self.start_pooled(calls),
-                // Not pooled: few ask for fuel, clusters under virtual time are small, and another pool would reserve as much address
-                // space again.
-                Metering::On => Flavor::new(None, metering, Calls::Concurrent),
-            };
-            let flavor = flavor.map_err(|error| format!("wasmtime cannot run on this machine: {error:#}"))?;
+            let flavor = start().map_err(|error| format!("wasmtime cannot run on this machine: {error:#}"))?;
             self.slicing.add(&flavor.engine);
             Ok(Arc::new(flavor))
         });
@@ -90,10 +110,10 @@ impl Engines {
     }
 
     fn start_pooled(&self, calls: Calls) -> wasmtime::Result<Flavor> {
-        Flavor::new(Some(self.max_instances), Metering::Off, calls).or_else(|error| {
+        Flavor::new(Some(self.max_instances), Metering::Off, calls, Strategy::Cranelift).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
             self.instances.lower_to(UNPOOLED_INSTANCES_MAX as usize);
-            Flavor::new(None, Metering::Off, calls)
+            Flavor::new(None, Metering::Off, calls, Strategy::Cranelift)
         })
     }
 }
@@ -106,8 +126,9 @@ pub(crate) enum Metering {
 }
 
 impl Flavor {
-    fn new(pool: Option<u32>, metering: Metering, calls: Calls) -> wasmtime::Result<Self> {
+    fn new(pool: Option<u32>, metering: Metering, calls: Calls, compiler: Strategy) -> wasmtime::Result<Self> {
         let mut config = Config::new();
+        config.strategy(compiler);
         let is_concurrent = calls == Calls::Concurrent;
         config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);
         config.epoch_interruption(true).consume_fuel(metering == Metering::On);
@@ -117,6 +138,9 @@ impl Flavor {
         let engine = Engine::new(&config)?;
         let mut modules = wasmtime::Linker::new(&engine);
         wasmtime_wasi::p1::add_to_linker_async(&mut modules, |guest: &mut Guest| &mut guest.wasi)?;
+        modules.allow_shadowing(true);
+        sockets::wasi1::add_to_linker(&mut modules)?;
+        exit::add_wasi1_to_linker(&mut modules)?;
         let mut components = wasmtime::component::Linker::new(&engine);
         wasmtime_wasi::p2::add_to_linker_async(&mut components)?;
         wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut components)?;
@@ -144,6 +168,8 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
         .total_stacks(instances)
         .total_gc_heaps(instances.min(GC_HEAPS_MAX))
         .max_tables_per_module(TABLES_EACH)
+        .table_elements(TABLE_ELEMENTS_MAX)
+.max_core_instance_size(INSTANCE_BYTES_MAX).max_component_instance_size(INSTANCE_BYTES_MAX)
         .max_unused_warm_slots(WARM_SLOTS)
         .linear_memory_keep_resident(KEEP_RESIDENT_BYTES)
         .table_keep_resident(KEEP_RESIDENT_BYTES)

@@ -9,6 +9,7 @@ use wasmtime::{Store, StoreContextMut, UpdateDeadline};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView};
+use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use crate::account::Account;
@@ -16,9 +17,10 @@ use crate::flow::{GuestIn, GuestOut};
 use crate::open_files;
 use crate::outgoing::Outgoing;
 use crate::platform::Platform;
-use crate::program::Program;
+use crate::program::Code;
 use crate::shared::Shared;
 use crate::slices;
+use crate::sockets::wasi1::Descriptors;
 use crate::sockets::{GuestNetwork, Sockets};
 use crate::stdio::{Log, Outputs};
 use crate::surroundings::Surroundings;
@@ -39,7 +41,9 @@ pub(crate) struct Guest {
     /// What it shares with the container's other instances.
     pub(crate) platform: Arc<Platform>,
     pub(crate) surroundings: Arc<Surroundings>,
-    network: GuestNetwork,
+    pub(crate) network: GuestNetwork,
+    /// The sockets of a core module.
+    pub(crate) descriptors: Descriptors,
     memory: InstanceMemory,
     account: Arc<Account>,
     /// What was in the tank after the last look at it.
@@ -78,6 +82,14 @@ impl Guest {
         Err(wasmtime::Error::msg(format!("the node runs out of open files, and {files} of them are this guest's")))
     }
 
+    /// Aborts the unfinished HTTP bodies of WASI 0.2. If they were only dropped with the store, wasmtime would end them as complete.
+    pub(crate) fn abort_bodies(&mut self) {
+        for body in self.wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+            let (unused, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
+            std::mem::replace(body, unused).abort();
+        }
+    }
+
     /// Its sockets, on the network of its pod.
     pub(crate) fn sockets(&mut self) -> Sockets<'_> {
         let WasiCtxView { table, .. } = self.wasi.ctx();
@@ -109,7 +121,7 @@ pub(crate) enum Stdio {
 }
 
 impl Environment {
-    fn context(&self, program: &Program, shared: &Shared) -> wasmtime::Result<WasiP1Ctx> {
+    fn context(&self, code: &Code, shared: &Shared) -> wasmtime::Result<WasiP1Ctx> {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
@@ -125,13 +137,13 @@ impl Environment {
             }
         }
         // A component that has files runs where it may wait for them. A module would wait for the time in the same way.
-        builder.allow_blocking_current_thread(!program.is_module());
+        builder.allow_blocking_current_thread(!code.is_module());
         // The operating system's network is out of reach.
         builder.allow_tcp(false).allow_udp(false).allow_ip_name_lookup(false);
         if let Some(inline) = &shared.inline {
             inline.furnish(&mut builder);
         }
-        if program.is_module() {
+        if code.is_module() {
             self.surroundings.furnish(&mut builder)?;
         }
         let mut wasi = builder.build_p1();
@@ -142,7 +154,7 @@ impl Environment {
     /// A store for a new instance, bound to the container's account.
     pub(crate) fn store(
         &self,
-        program: &Program,
+        code: &Code,
         account: &Arc<Account>,
         shared: &Shared,
     ) -> wasmtime::Result<Store<Guest>> {
@@ -159,17 +171,18 @@ impl Environment {
             platform: Arc::clone(&self.platform),
         };
         let guest = Guest {
-            wasi: self.context(program, shared)?,
+            wasi: self.context(code, shared)?,
             http: WasiHttpCtx::new(),
             outgoing: Outgoing::new(Arc::clone(host), self.id.pod.clone()),
             platform: Arc::clone(&self.platform),
             surroundings: Arc::clone(&self.surroundings),
             network,
+descriptors: Descriptors::default(),
             memory: InstanceMemory::new(Arc::clone(&account.memory)),
             account: Arc::clone(account),
             fuel: 0,
         };
-        let mut store = Store::new(&program.flavor.engine, guest);
+        let mut store = Store::new(&code.flavor.engine, guest);
         store.limiter(|guest| &mut guest.memory);
         store.set_max_component_handles(HANDLES_MAX);
         if let Some(tasks) = store.concurrent_resource_table() {

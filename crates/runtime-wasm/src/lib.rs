@@ -29,6 +29,7 @@ mod slices;
 mod thread_time;
 mod wakes;
 
+mod compiler;
 mod engine;
 mod program;
 

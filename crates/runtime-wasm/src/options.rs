@@ -41,8 +41,10 @@ pub struct WasmOptions {
     /// The most instances at one time (a command is one, and so is each request in flight of a service),
     /// from 1 to 10,000; one service may have half of them. Each reserves 4 GiB of address space, of which only what is touched is memory.
     pub max_instances: u32,
-    /// The most images that are compiled at one time, 1 or more.
+    /// The most large images that are compiled at one time for waiting pods, 1 or more. As many small ones are compiled beside them.
     pub compile_concurrency: usize,
+    /// Whether a large image starts on quickly compiled code until its optimised code is ready. The default is true; it applies on x86-64.
+    pub quick_start: bool,
     /// The most linear memory of all guests together, in bytes.
     pub memory_total: u64,
     /// How registries are reached; `None`: nothing is fetched, and images are imported or built in. Nothing is fetched inline either: what
@@ -62,6 +64,7 @@ impl Default for WasmOptions {
             max_instances: 1_000,
             // A compilation uses every core itself; a second one keeps them busy where the first is sequential.
             compile_concurrency: 2,
+quick_start: true,
             memory_total: 16 << 30,
             registries: Some(Registries::default()),
             builtin_images: None,
@@ -77,6 +80,7 @@ impl fmt::Debug for WasmOptions {
             .field("guest_threads", &self.guest_threads)
             .field("max_instances", &self.max_instances)
             .field("compile_concurrency", &self.compile_concurrency)
+.field("quick_start", &self.quick_start)
             .field("memory_total", &self.memory_total)
             .field("registries", &self.registries)
             .field("builtin_images", &self.builtin_images.is_some())

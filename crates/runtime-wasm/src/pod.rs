@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_guest_contract::{absent_exit, arguments, environment};
+use coracle_guest_contract::{absent_exit, arguments, environment, working_dir};
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::{
     ContainerError, ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent, Sandbox, StorageUse, VolumeSource,
@@ -121,7 +121,7 @@ impl PodWorker {
         self.tell(RuntimeEvent::VolumeWritten { pod: self.uid.clone(), volume, result });
     }
 
-    async fn create_container(&mut self, spec: ContainerSpec) -> Result<(), ContainerError> {
+    async fn create_container(&mut self, mut spec: ContainerSpec) -> Result<(), ContainerError> {
         let Some(sandbox) = &self.sandbox else {
             return Err(ContainerError::Create("the pod has no sandbox".to_owned()));
         };
@@ -132,9 +132,14 @@ impl PodWorker {
         })?;
         let account = Arc::new(Account::new(&spec.limits, &shared.memory, &shared.slicing));
         let metering = if account.metered { Metering::On } else { shared.slicing.metering() };
+        spec.working_dir = working_dir(&spec, &image.config.working_dir);
+        let on_slow = || {
+            let message = shared.compiler.waiting_message(&spec.image, image.size);
+            shared.host.event(RuntimeEvent::Compiling { id: spec.id.clone(), message });
+        };
         let program = shared
             .compiler
-            .program(&shared.images, &image.digest, metering)
+            .program(&image, metering, on_slow)
             .await
             .map_err(|error| ContainerError::Create(format!("image {:?}: {error}", spec.image)))?;
         let (dir, wanted) = (self.dir().map_err(ContainerError::Create)?, spec.clone());
@@ -144,7 +149,7 @@ impl PodWorker {
         let surroundings = Surroundings {
             args: arguments(&spec, &image.config.entrypoint, &image.config.cmd),
             env: environment(&spec, sandbox, &image.config.env),
-            working_dir: spec.working_dir.clone().or(Some(image.config.working_dir).filter(|dir| !dir.is_empty())),
+            working_dir: spec.working_dir.clone().unwrap_or_else(|| "/".to_owned()),
             preopens: prepared.preopens,
         };
         let environment = Environment {
@@ -167,7 +172,7 @@ impl PodWorker {
         if container.state() != State::Created {
             return failed(format!("container {id} was started already"));
         }
-        if let Err(missing) = &container.program.linked {
+        if let Err(missing) = &container.program.code().linked {
             return failed(missing.clone());
         }
         let Some(permit) = self.shared.instances.try_acquire() else {

@@ -1,46 +1,105 @@
-//! Images turned into something that runs: compiled once per content and engine, kept in files and in memory.
+//! A compiled image, joined with the interfaces that it imports.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError, RwLock};
 
-use coracle_guest_contract::{has_start, is_component, not_wasm, offers};
-use coracle_images::{ImageDetails, ImageStore, compiled_size, files};
-use tokio::sync::{OnceCell, Semaphore};
+use coracle_guest_contract::has_start;
 use wasmtime::component::Component;
 use wasmtime::component::types::ComponentItem;
 use wasmtime::{Engine, Module};
 
-use crate::engine::{Engines, Flavor, Metering};
+use crate::engine::Flavor;
 use crate::guest::Guest;
 use crate::platform;
 
-/// Compiled programs kept in memory beyond those that run: each is about the size of its code.
-const KEPT_MAX: usize = 64;
+/// Machine code in executable memory.
+pub(crate) enum Compiled {
+    Module(Module),
+    Component(Component),
+}
 
-/// A compiled image.
+/// A compiled image. All its containers share it.
+#[derive(Debug)]
 pub(crate) struct Program {
-    pub(crate) flavor: Arc<Flavor>,
-    /// The program joined with what it imports; or which import is missing.
-    pub(crate) linked: Result<Linked, String>,
+    code: RwLock<Arc<Code>>,
     /// Whether it asks to be told of its termination: then it ends by itself.
     pub(crate) hears_termination: bool,
     /// Whether it asks what its pod is.
     pub(crate) asks_for_pod: bool,
 }
 
-impl fmt::Debug for Program {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Program").field("flavor", &self.flavor).finish_non_exhaustive()
+impl Program {
+    /// Fails if the image is a library.
+    pub(crate) fn new(flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Arc<Self>, String> {
+        let asks = |function| match compiled {
+            Compiled::Module(_) => false,
+            Compiled::Component(component) => imports_function(&flavor.engine, component, platform::LIFECYCLE, function),
+        };
+        let (hears_termination, asks_for_pod) = (asks(platform::TERMINATION), asks("pod"));
+        let code = RwLock::new(Arc::new(Code::link(flavor, compiled)?));
+        Ok(Arc::new(Self { code, hears_termination, asks_for_pod }))
+    }
+
+    /// The code for a new instance. An instance takes its store and its entry from the same value, because both belong to one engine.
+    pub(crate) fn code(&self) -> Arc<Code> {
+        Arc::clone(&self.code.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Gives later instances other code of the same image. The old code is freed with its last instance.
+    pub(crate) fn replace(&self, code: Code) {
+        let _old = std::mem::replace(&mut *self.code.write().unwrap_or_else(PoisonError::into_inner), Arc::new(code));
     }
 }
 
-impl Program {
+/// An image's code for one engine.
+pub(crate) struct Code {
+    pub(crate) flavor: Arc<Flavor>,
+    /// The program joined with what it imports; or which import is missing.
+    pub(crate) linked: Result<Linked, String>,
+}
+
+impl fmt::Debug for Code {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Code").field("flavor", &self.flavor).finish_non_exhaustive()
+    }
+}
+
+impl Code {
+    /// Fails if the image is a library.
+    pub(crate) fn link(flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Self, String> {
+        let linked = match compiled {
+            Compiled::Module(module) => link_module(&flavor, module)?,
+            Compiled::Component(component) => link_component(&flavor, component)?,
+        };
+        Ok(Self { flavor, linked })
+    }
+
     pub(crate) fn is_module(&self) -> bool {
         matches!(self.linked, Ok(Linked::Module(_)))
     }
+
+    /// `None`: the program is no service.
+    pub(crate) fn handler(&self) -> Option<&Handler> {
+        match &self.linked {
+            Ok(Linked::Service { handler, .. }) => Some(handler),
+            _ => None,
+        }
+    }
+
+    /// The entry of a command or of a service's start. `None`: a service without one. The error names a missing import.
+    pub(crate) fn entry(&self) -> Result<Option<Entry>, String> {
+        Ok(match self.linked.clone()? {
+            Linked::Module(pre) => Some(Entry::Module(pre)),
+            Linked::Command(pre) => Some(Entry::Command(pre)),
+            Linked::Service { start, .. } => start.map(Entry::Command),
+        })
+    }
+}
+
+/// Where an instance is entered.
+pub(crate) enum Entry {
+    Module(wasmtime::InstancePre<Guest>),
+    Command(Command),
 }
 
 /// The kinds of programs.
@@ -66,168 +125,6 @@ pub(crate) enum Command {
 pub(crate) enum Handler {
     Wasi2(wasmtime_wasi_http::p2::bindings::ProxyPre<Guest>),
     Wasi3(wasmtime_wasi_http::p3::bindings::ServicePre<Guest>),
-}
-
-/// Compiles, and remembers.
-#[derive(Debug)]
-pub(crate) struct Compiler {
-    /// Where compiled code is kept. Only this process writes there: what is read back is run.
-    dir: Option<PathBuf>,
-    engines: Arc<Engines>,
-    permits: Semaphore,
-    kept: Mutex<Kept>,
-}
-
-#[derive(Default, Debug)]
-struct Kept {
-    programs: BTreeMap<(String, Metering), Entry>,
-    clock: u64,
-}
-
-#[derive(Debug)]
-struct Entry {
-    program: Arc<OnceCell<Arc<Program>>>,
-    used: u64,
-}
-
-impl Compiler {
-    pub(crate) fn new(dir: Option<PathBuf>, engines: Arc<Engines>, concurrency: usize) -> Self {
-        Self { dir, engines, permits: Semaphore::new(concurrency.max(1)), kept: Mutex::default() }
-    }
-
-    /// The program of an image's contents, compiled if it has to be. The error says what is wrong with the image.
-    pub(crate) async fn program(
-        self: &Arc<Self>,
-        images: &Arc<ImageStore>,
-        digest: &str,
-        metering: Metering,
-    ) -> Result<Arc<Program>, String> {
-        let cell = self.entry(digest, metering);
-        let program = cell.get_or_try_init(|| async {
-            let _permit = self.permits.acquire().await.map_err(|error| error.to_string())?;
-            let (compiler, images, digest) = (Arc::clone(self), Arc::clone(images), digest.to_owned());
-            tokio::task::spawn_blocking(move || compiler.load(&images, &digest, metering))
-                .await
-                .map_err(|error| format!("compiling failed: {error}"))?
-        });
-        program.await.cloned()
-    }
-
-    fn entry(&self, digest: &str, metering: Metering) -> Arc<OnceCell<Arc<Program>>> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.clock += 1;
-        let used = kept.clock;
-        let key = (digest.to_owned(), metering);
-        if kept.programs.len() >= KEPT_MAX && !kept.programs.contains_key(&key) {
-            let oldest = kept.programs.iter().min_by_key(|(_, entry)| entry.used).map(|(key, _)| key.clone());
-            oldest.and_then(|oldest| kept.programs.remove(&oldest));
-        }
-        let entry = kept.programs.entry(key).or_insert_with(|| Entry { program: Arc::default(), used });
-        entry.used = used;
-        Arc::clone(&entry.program)
-    }
-
-    fn load(&self, images: &ImageStore, digest: &str, metering: Metering) -> Result<Arc<Program>, String> {
-        let bytes = images.contents(digest).map_err(|error| describe(&error))?;
-        let flavor = self.engines.flavor(metering, offers::calls(&bytes))?;
-        offers::check(&bytes)?;
-        if !is_component(&bytes) {
-            let linked = link_module(&flavor, &self.module(&flavor, digest, &bytes)?)?;
-            return Ok(Arc::new(Program { flavor, linked, hears_termination: false, asks_for_pod: false }));
-        }
-        let component = self.component(&flavor, digest, &bytes)?;
-        let linked = link_component(&flavor, &component)?;
-        let asks = |function| imports_function(&flavor.engine, &component, platform::LIFECYCLE, function);
-        let (hears_termination, asks_for_pod) = (asks(platform::TERMINATION), asks("pod"));
-        Ok(Arc::new(Program { flavor, linked, hears_termination, asks_for_pod }))
-    }
-
-    fn module(&self, flavor: &Flavor, digest: &str, bytes: &[u8]) -> Result<Module, String> {
-        if let Some(path) = self.cached(flavor, digest) {
-            #[expect(unsafe_code, reason = "compiled code is only fast to load if it is not compiled again")]
-            // SAFETY: the file lies in a folder that only this user may enter and only `keep` writes to, whole or not
-            // at all, with code that this wasmtime compiled; wasmtime checks its own version and settings in it.
-            match unsafe { Module::deserialize_file(&flavor.engine, &path) } {
-                Ok(module) => return Ok(module),
-                Err(error) => tracing::warn!(path = %path.display(), %error, "compiling again"),
-            }
-        }
-        let module = Module::from_binary(&flavor.engine, bytes).map_err(not_wasm)?;
-        self.keep(flavor, digest, || module.serialize());
-        Ok(module)
-    }
-
-    fn component(&self, flavor: &Flavor, digest: &str, bytes: &[u8]) -> Result<Component, String> {
-        if let Some(path) = self.cached(flavor, digest) {
-            #[expect(unsafe_code, reason = "compiled code is only fast to load if it is not compiled again")]
-            // SAFETY: as for modules above.
-            match unsafe { Component::deserialize_file(&flavor.engine, &path) } {
-                Ok(component) => return Ok(component),
-                Err(error) => tracing::warn!(path = %path.display(), %error, "compiling again"),
-            }
-        }
-        let component = Component::from_binary(&flavor.engine, bytes).map_err(not_wasm)?;
-        self.keep(flavor, digest, || component.serialize());
-        Ok(component)
-    }
-
-    fn path(&self, flavor: &Flavor, digest: &str) -> Option<PathBuf> {
-        let hex = digest.strip_prefix("sha256:")?;
-        Some(self.dir.as_ref()?.join(format!("{hex}-{}.cwasm", flavor.compatibility)))
-    }
-
-    fn cached(&self, flavor: &Flavor, digest: &str) -> Option<PathBuf> {
-        self.path(flavor, digest).filter(|path| path.exists())
-    }
-
-    /// Keeps compiled code for the next start. Without it that one only takes longer.
-    fn keep(&self, flavor: &Flavor, digest: &str, code: impl FnOnce() -> wasmtime::Result<Vec<u8>>) {
-        let Some(path) = self.path(flavor, digest) else { return };
-        let kept = code()
-            .map_err(|error| format!("{error:#}"))
-            .and_then(|code| files::write_atomically(&path, &code, 0o600).map_err(|error| error.to_string()));
-        if let Err(error) = kept {
-            tracing::warn!(path = %path.display(), error, "cannot keep compiled code");
-        }
-    }
-
-    /// The size of the compiled code that is kept of an image, in bytes.
-    pub(crate) fn size(&self, digest: &str) -> u64 {
-        compiled_size(self.dir.as_deref(), digest)
-    }
-
-    /// What an image is; `None`: there is none of this name.
-    pub(crate) fn inspect(
-        &self,
-        images: &ImageStore,
-        name: &str,
-    ) -> Result<Option<ImageDetails>, coracle_images::Error> {
-        images.inspect(name, self.dir.as_deref())
-    }
-
-    /// Removes compiled code of an image that is gone.
-    pub(crate) fn forget(&self, digest: &str) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.programs.retain(|(kept, _), _| kept != digest);
-        drop(kept);
-        let (Some(dir), Some(hex)) = (&self.dir, digest.strip_prefix("sha256:")) else { return };
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if entry.file_name().to_string_lossy().starts_with(hex) {
-                let _ = fs::remove_file(entry.path());
-            }
-        }
-    }
-}
-
-/// An error with all its causes in one sentence.
-fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
 }
 
 fn link_module(flavor: &Flavor, module: &Module) -> Result<Result<Linked, String>, String> {

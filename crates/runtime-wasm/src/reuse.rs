@@ -5,6 +5,9 @@
 //! unanswered takes no more: what the guest still does for it cannot be stopped alone.
 //!
 //! Requests of one instance take turns only where the guest lets them: one that computes for long holds up those that its instance has taken.
+//!
+//! wasmtime's `ProxyHandler` has a similar queue, but it spawns each instance's task itself and offers no way to wrap it.
+//! The runtime needs that task inside `Sliced`, to charge its CPU time and to enforce `limits.cpu`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -71,6 +74,8 @@ pub(crate) struct Worker {
     seats: Mutex<Seats>,
     /// The guest was seen to wait since it took its last request.
     waits: AtomicBool,
+    /// The instance trapped or was ended from outside.
+    has_failed: AtomicBool,
     /// Nobody waits for what it still does.
     abandoned: Notify,
 }
@@ -316,6 +321,10 @@ impl Body for Taken {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        // wasmtime ends the body of a dropped instance as if it were complete.
+        if frame.is_none() && matches!(&*self.seat.place.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire)) {
+            return Poll::Ready(Some(Err(wasmtime_wasi_http::Error::HttpResponseIncomplete)));
+        }
         self.seat.finished |= frame.is_none() || self.body.is_end_stream();
         Poll::Ready(frame)
     }
@@ -460,9 +469,27 @@ pub(crate) async fn work(
             return Err(error);
         }
     };
+    let mut failing = Failing(Some(&worker));
     let worked = store.run_concurrent(async |accessor| answer_all(accessor, &service, &worker, &busy).await).await;
     settle_last_fuel(&store);
-    worked.flatten()
+    worked.flatten().inspect(|()| failing.disarm())
+}
+
+/// Marks an instance as failed when it is dropped, which happens before the store and its bodies are.
+struct Failing<'a>(Option<&'a Worker>);
+
+impl Failing<'_> {
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Failing<'_> {
+    fn drop(&mut self) {
+        if let Some(worker) = self.0 {
+            worker.has_failed.store(true, Ordering::Release);
+        }
+    }
 }
 
 async fn answer_all(

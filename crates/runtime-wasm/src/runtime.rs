@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_guest_contract::offers::Calls;
-use coracle_guest_contract::{NodeMemory, absent};
+use coracle_guest_contract::{NodeMemory, absent, code_size};
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore, files};
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::{
@@ -20,6 +20,7 @@ use coracle_node::runtime::{
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
+use crate::compiler::{Compiler, LARGE};
 use crate::engine::Engines;
 use crate::error::Error;
 use crate::network::Side;
@@ -28,7 +29,6 @@ use crate::placement::{Inline, Spawner};
 use crate::pod::{self, PodWorker};
 use crate::priority;
 use crate::probe::{self, Target};
-use crate::program::Compiler;
 use crate::session;
 use crate::shared::{PullRequest, Shared};
 use crate::slices::{Slicing, Ticker, WITH_FILES_MAX};
@@ -67,14 +67,15 @@ impl WasmRuntime {
     pub fn new(options: WasmOptions, host: Arc<dyn RuntimeHost>) -> Result<Arc<Self>, Error> {
         let (state, temporary) = state(options.state_dir.clone())?;
         let images =
-            ImageStore::open(options.state_dir.as_ref().map(|dir| dir.join("images")), options.builtin_images)?;
+            ImageStore::open(options.state_dir.as_ref().map(|dir| dir.join("images")), options.builtin_images.clone())?;
+let images = Arc::new(images);
         let compiled = options.state_dir.as_ref().map(|dir| dir.join("compiled"));
         if let Some(dir) = &compiled {
             files::create_private_dir(dir).map_err(Error::io("create", dir))?;
         }
         let pods_dir = state.join("pods");
         files::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
-        let fetcher = match (options.registries, &options.placement) {
+        let fetcher = match (options.registries.clone(), &options.placement) {
             (Some(registries), Placement::Threads) => Some(Fetcher::new(registries, fetch_dir(&state)?)),
             _ => None,
         };
@@ -98,9 +99,9 @@ impl WasmRuntime {
         };
         let shared = Arc::new(Shared {
             host,
-            images: Arc::new(images),
+            images: Arc::clone(&images),
             fetcher,
-            compiler: Arc::new(Compiler::new(compiled, Arc::clone(&engines), options.compile_concurrency)),
+            compiler: Arc::new(Compiler::new(compiled, images, Arc::clone(&engines), &options)),
             slicing: slicing.clone(),
             inline,
             services,
@@ -118,11 +119,16 @@ impl WasmRuntime {
     }
 
     /// Takes an image into the store: a module or a component, binary or text. It may be used at once.
+    /// A large image starts to compile now.
     ///
     /// Waits for the disk. Fails on an invalid name, on what is not WebAssembly, and beyond
     /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
-        self.shared.images.import(name, bytes)
+        let image = self.shared.images.import(name, bytes)?;
+        if self.threads.is_some() && code_size(bytes) >= LARGE {
+            self.shared.compile_ahead(image.clone());
+        }
+        Ok(image)
     }
 
     /// Whether it has an image of this name, imported or built in.
@@ -137,7 +143,7 @@ impl WasmRuntime {
 
     /// What an image is, fetched and built-in ones included; `None`: there is none of this name.
     pub fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
-        self.shared.compiler.inspect(&self.shared.images, name)
+        self.shared.compiler.inspect(name)
     }
 
     /// Takes an image out of the store; `false` if it is not there. Containers that run keep running.

@@ -1,6 +1,8 @@
 //! `wasi:http` services: connections to the container's ports are served over HTTP/1.1, each request by an instance of
 //! its own (0.2) or by one that answers others, too (0.3, `reuse.rs`).
 
+mod outcome;
+
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,11 +21,10 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::AbortHandle;
 use wasmtime::Store;
-use wasmtime_wasi_http::p2::bindings::ProxyPre;
 use wasmtime_wasi_http::p2::bindings::http::types::{ErrorCode, Scheme};
-use wasmtime_wasi_http::p3::bindings::ServicePre;
 use wasmtime_wasi_http::{WasiBody, WasiHttpView};
 
+use self::outcome::Outcome;
 use crate::container::{Container, Ending, asked};
 use crate::exchange::{Asked, Exchanges};
 use crate::exit;
@@ -31,7 +32,7 @@ use crate::guest::{Guest, settle_last_fuel};
 use crate::line::Line;
 use crate::permits::{Instances, Permit};
 use crate::pipe;
-use crate::program::Handler;
+use crate::program::{Code, Handler};
 use crate::reuse::{self, AtWork, Busy, Pool, Seen, Worker};
 use crate::shared::Shared;
 use crate::slices::Sliced;
@@ -44,6 +45,9 @@ const CONNECTIONS_MAX: u32 = 1_024;
 
 /// How long a client may take for the head of a request, and a connection may be idle before it: what others have.
 const HEAD_MAX: Duration = Duration::from_secs(75);
+
+/// How long the end of a failed service waits for its connections to close.
+const CLOSE_MAX: Duration = Duration::from_secs(1);
 
 /// How a service treats its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +63,6 @@ enum Phase {
 pub(crate) struct Service {
     shared: Arc<Shared>,
     container: Arc<Container>,
-    handler: Handler,
     /// The instances of a handler that are reused.
     pool: Pool,
     instances: Instances,
@@ -80,11 +83,10 @@ impl std::fmt::Debug for Service {
 }
 
 /// Serves until the container is asked to end.
-pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>, handler: Handler) -> Exit {
+pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> Exit {
     let service = Arc::new(Service {
         shared: Arc::clone(shared),
         container: Arc::clone(container),
-        handler,
         pool: Pool::default(),
         instances: Instances::new(&shared.instances),
         waits_for_permit: AtomicBool::new(false),
@@ -161,7 +163,13 @@ impl Service {
     async fn serve_to_the_end(&self) -> Exit {
         let ending = tokio::select! {
             ending = asked(&self.container, Ending::Interrupt) => ending,
-            exit = self.failed() => return exit,
+            exit = self.failed() => {
+                // Each open request writes its path to the log before the log ends.
+                self.unserve();
+                self.close();
+                let _ = tokio::time::timeout(CLOSE_MAX, self.connections.acquire_many(CONNECTIONS_MAX)).await;
+                return exit;
+            }
         };
         if ending == Ending::Kill {
             return exit::killed();
@@ -254,9 +262,10 @@ impl Service {
         if request.uri().authority().is_none() && !request.headers().contains_key(http::header::HOST) {
             return plain(StatusCode::BAD_REQUEST, "the request names no host\n");
         }
-        match &self.handler {
-            Handler::Wasi2(handler) => self.respond_alone(handler.clone(), request).await,
-            Handler::Wasi3(_) => self.respond_among_others(request).await,
+        if matches!(self.container.program.code().handler(), Some(Handler::Wasi3(_))) {
+            self.respond_among_others(request).await
+        } else {
+            self.respond_alone(request).await
         }
     }
 
@@ -266,23 +275,19 @@ impl Service {
             return plain(StatusCode::BAD_REQUEST, "the request's host is none\n");
         }
         let is_head = request.method() == http::Method::HEAD;
+        let outcome = Outcome::of(self, &request);
         let (seat, is_short) = self.pool.ask(request);
         if is_short {
             self.more();
         }
-        match seat.answer(is_head).await {
-            Some(Ok(response)) => response,
-            Some(Err(code)) => {
-                self.container.stderr(&self.shared).line(&format!("the guest answered with an error: {code}"));
-                plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest answered with an error\n")
-            }
-            None => plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest ended without an answer\n"),
-        }
+        outcome.answer(seat.answer(is_head).await)
     }
 
     /// Starts an instance that answers many requests.
-    fn start(self: &Arc<Self>, handler: &ServicePre<Guest>, permit: Permit) {
-        let store = match self.container.store(&self.shared) {
+    fn start(self: &Arc<Self>, permit: Permit) {
+let code = self.container.program.code();
+let Some(Handler::Wasi3(handler)) = code.handler() else { return self.pool.refuse() };
+        let store = match self.container.store(&code, &self.shared) {
             Ok(store) => store,
             Err(error) => {
                 self.broken(&error);
@@ -307,16 +312,17 @@ impl Service {
     }
 
     /// Answers one request with an instance of its own.
-    async fn respond_alone(self: &Arc<Self>, handler: ProxyPre<Guest>, request: Request<Asked>) -> Response<WasiBody> {
+    async fn respond_alone(self: &Arc<Self>, request: Request<Asked>) -> Response<WasiBody> {
         let Some(permit) = self.instances.acquire().await else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down\n");
         };
+        let (code, outcome) = (self.container.program.code(), Outcome::of(self, &request));
         let (sender, receiver) = oneshot::channel();
-        let store = match self.container.store(&self.shared) {
+        let store = match self.container.store(&code, &self.shared) {
             Ok(store) => store,
             Err(error) => return self.broken(&error),
         };
-        let guest = Arc::clone(self).noting(handle(store, handler, request, sender), permit);
+        let guest = Arc::clone(self).noting(handle(store, code, request, sender), permit);
         let guest = Sliced::new(guest, Arc::clone(&self.container.account), self.shared.slicing.clone());
         let service = Arc::clone(self);
         let task = self.shared.services.spawn(async move {
@@ -328,19 +334,11 @@ impl Service {
         });
         // A client that goes away before its answer takes the guest with it.
         let guard = AbortOnDrop(Some(task.abort_handle()));
-        let answer = receiver.await;
-        match answer {
-            Ok(Ok(response)) => {
-                guard.keep();
-                response
-            }
-            Ok(Err(code)) => {
-                guard.keep();
-                self.container.stderr(&self.shared).line(&format!("the guest answered with an error: {code}"));
-                plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest answered with an error\n")
-            }
-            Err(_) => plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest ended without an answer\n"),
+        let answer = receiver.await.ok();
+        if answer.is_some() {
+            guard.keep();
         }
+        outcome.answer(answer)
     }
 
     /// Runs an instance, and notes how it failed itself: whoever waits for it may leave at once.
@@ -352,7 +350,7 @@ impl Service {
 
     /// Notes how a request failed: in the log, and as the container's end if it was over a limit.
     fn broken(&self, error: &wasmtime::Error) -> Response<WasiBody> {
-        self.container.stderr(&self.shared).line(&format!("a request failed: {error:?}"));
+        self.container.stderr(&self.shared).line(&format!("a request failed: {}", exit::explanation(error)));
         if let Some(exit) = exit::over_a_limit(error) {
             self.fatal.send_replace(Some(exit));
         }
@@ -367,17 +365,16 @@ impl Busy for Arc<Service> {
 
     /// Where the node runs as many instances as it may, the next one that ends makes room.
     fn more(&self) {
-        let Handler::Wasi3(handler) = &self.handler else { return };
         if *self.phase.borrow() == Phase::Closed {
             return self.pool.refuse();
         }
         if let Some(permit) = self.instances.try_acquire() {
-            return self.start(handler, permit);
+            return self.start(permit);
         }
         if self.waits_for_permit.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (service, handler) = (Arc::clone(self), handler.clone());
+        let service = Arc::clone(self);
         self.shared.services.spawn(async move {
             let permit = tokio::select! {
                 permit = service.instances.acquire() => permit,
@@ -385,7 +382,7 @@ impl Busy for Arc<Service> {
             };
             service.waits_for_permit.store(false, Ordering::Release);
             match permit {
-                Some(permit) if service.pool.is_short() => service.start(&handler, permit),
+                Some(permit) if service.pool.is_short() => service.start(permit),
                 Some(_) => {}
                 None => service.pool.refuse(),
             }
@@ -411,20 +408,33 @@ impl Drop for AbortOnDrop {
 
 type Answer = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
 
-async fn handle(
-    mut store: Store<Guest>,
-    handler: ProxyPre<Guest>,
-    request: Request<Asked>,
-    answer: Answer,
-) -> wasmtime::Result<()> {
+/// The instance of one request. Unless its handler returned, dropping it cuts the answer, so that the client can tell.
+struct Handling {
+    store: Store<Guest>,
+    has_returned: bool,
+}
+
+impl Drop for Handling {
+    fn drop(&mut self) {
+        settle_last_fuel(&self.store);
+        if !self.has_returned {
+            self.store.data_mut().abort_bodies();
+        }
+    }
+}
+
+async fn handle(store: Store<Guest>, code: Arc<Code>, request: Request<Asked>, answer: Answer) -> wasmtime::Result<()> {
+    let Some(Handler::Wasi2(handler)) = code.handler() else {
+        return Err(wasmtime::Error::msg("the program has no handler of WASI 0.2"));
+    };
+    let mut handling = Handling { store, has_returned: false };
+    let Handling { store, has_returned } = &mut handling;
     let request = store.data_mut().http().new_incoming_request(Scheme::Http, request)?;
     let out = store.data_mut().http().new_response_outparam(answer)?;
-    let result = match handler.instantiate_async(&mut store).await {
-        Ok(proxy) => proxy.wasi_http_incoming_handler().call_handle(&mut store, request, out).await,
-        Err(error) => Err(error),
-    };
-    settle_last_fuel(&store);
-    result
+    let proxy = handler.instantiate_async(&mut *store).await?;
+    proxy.wasi_http_incoming_handler().call_handle(store, request, out).await?;
+    *has_returned = true;
+    Ok(())
 }
 
 /// Puts the host that a request names into its address, where handlers of 0.3 look for it; false where it is none.

@@ -14,11 +14,10 @@ use tokio::task::JoinHandle;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
 use tokio_util::io::SyncIoBridge;
 
-use crate::container::{self, Container, Ending, Entry, Input, Writers};
+use crate::container::{self, Container, Ending, Input, Writers};
 use crate::exit;
 use crate::flow::{Attached, Flow, FromGuest, GuestIn, GuestOut, ToGuest};
 use crate::guest::Stdio;
-use crate::program::Linked;
 use crate::shared::Shared;
 use crate::slices::Sliced;
 use crate::terminal::{Keyboard, Screen, Terminal};
@@ -29,7 +28,9 @@ const TOOL_BUFFER: usize = 64 << 10;
 /// The most of a probe's output that is told, as the kubelet has it.
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
 /// Programs that people look for first in a container, and that no Wasm container has.
-const SHELLS: [&str; 7] = ["sh", "bash", "ash", "dash", "zsh", "busybox", "cmd"];
+const ABSENT: [&str; 17] = ["sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du", "curl", "wget", "vi", "less"];
+/// The commands that work in every container.
+const OFFER: &str = "For its files use `ls`, `cat FILE` or `kubectl cp`";
 /// What a shell ends with that does not find a program.
 const NOT_FOUND: i32 = 127;
 
@@ -38,14 +39,18 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
     let container = shared
         .running_container(&spec.pod, &spec.container)
         .ok_or_else(|| OpenError(format!("container not found ({:?})", spec.container)))?;
+    // `kubectl cp` needs `tar` and `test` even in a container of that name.
+    let own = program_of(&container.environment.surroundings.args);
+    let is_own = |command: &[String]| program_of(command) == own && !matches!(own, "tar" | "test");
     match &spec.kind {
         SessionKind::Attach => Ok(attach(&container, spec)),
+        SessionKind::Exec(command) if is_own(command) => exec(shared, &container, command, spec),
         SessionKind::Exec(command) => match Tool::of(command) {
             Some(Ok(tool)) => Ok(tool_session(&container, tool, spec)),
             Some(Err(why)) => Ok(told(&format!("{why}\n"), 2, spec)),
-            None if has_no(command, &container) => {
+            None if ABSENT.contains(&program_of(command)) => {
                 let why = format!(
-                    "exec: {:?}: a Wasm container has one program and no shell; the command is given to that program as its arguments\n",
+                    "exec: {:?}: a Wasm container has no shell and no other programs than its own. {OFFER}\n",
                     command[0]
                 );
                 Ok(told(&why, NOT_FOUND, spec))
@@ -55,12 +60,9 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
     }
 }
 
-/// Whether a command asks for a shell, and the container's own program is none.
-fn has_no(command: &[String], container: &Container) -> bool {
-    let base = |program: &str| program.rsplit('/').next().unwrap_or_default().to_owned();
-    let asked = command.first().map(|program| base(program)).unwrap_or_default();
-    let own = container.environment.surroundings.args.first().map(|program| base(program)).unwrap_or_default();
-    SHELLS.contains(&asked.as_str()) && asked != own
+/// The name of a command's program, without its folder.
+fn program_of(command: &[String]) -> &str {
+    command.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default()
 }
 
 /// A session that has said one thing and is over.
@@ -110,15 +112,10 @@ fn exec(
     command: &[String],
     spec: &SessionSpec,
 ) -> Result<Session, OpenError> {
-    let entry = match container.program.linked.clone() {
-        Ok(Linked::Module(pre)) => Entry::Module(pre),
-        Ok(Linked::Command(pre) | Linked::Service { start: Some(pre), .. }) => Entry::Command(pre),
-        Ok(Linked::Service { start: None, .. }) => {
-            let why =
-                "the container's program only serves HTTP: it exports no wasi:cli/run that a command could be given to";
-            return Err(OpenError(why.into()));
-        }
-        Err(missing) => return Err(OpenError(missing)),
+    let code = container.program.code();
+    let Some(entry) = code.entry().map_err(OpenError)? else {
+        let why = "the container's program only serves HTTP: it exports no wasi:cli/run that a command could be given to";
+        return Err(OpenError(format!("{why}. {OFFER}")));
     };
     let permit = shared.instances.try_acquire();
     let permit = permit.ok_or_else(|| OpenError("the node runs as many Wasm instances as it may".into()))?;
@@ -143,7 +140,7 @@ fn exec(
         },
     };
     let store = environment
-        .store(&container.program, &container.account, shared)
+        .store(&code, &container.account, shared)
         .map_err(|error| OpenError(format!("{error:#}")))?;
     let guest = async move {
         let _permit = permit;

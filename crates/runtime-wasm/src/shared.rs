@@ -13,11 +13,11 @@ use coracle_node::runtime::{
     Usage,
 };
 
+use crate::compiler::Compiler;
 use crate::container::Container;
 use crate::network::Network;
 use crate::permits::Permits;
 use crate::placement::{Inline, Spawner};
-use crate::program::Compiler;
 use crate::slices::Slicing;
 
 /// The parts that outlive any one pod.
@@ -70,7 +70,7 @@ impl Shared {
             }
             (found, _) => found?,
         };
-        self.compile_ahead(&found);
+        self.compile_ahead(found);
         Ok(info)
     }
 
@@ -102,11 +102,11 @@ impl Shared {
     }
 
     /// The container that comes next needs the program: compiling starts before it is asked for.
-    fn compile_ahead(self: &Arc<Self>, image: &Image) {
-        let (shared, digest) = (Arc::clone(self), image.digest.clone());
+    pub(crate) fn compile_ahead(self: &Arc<Self>, image: Image) {
+        let shared = Arc::clone(self);
         self.io.spawn(async move {
             // What is wrong with the image is told when a container is created from it.
-            let _ = shared.compiler.program(&shared.images, &digest, shared.slicing.metering()).await;
+            let _ = shared.compiler.program(&image, shared.slicing.metering(), || ()).await;
         });
     }
 

@@ -1,5 +1,20 @@
-//! Time slices: guests yield at epoch ticks, their CPU time is measured around each poll, and those over their quota
-//! pause.
+//! The CPU scheduler of guests. It enforces `limits.cpu`, and it keeps a guest that computes from delaying a guest that answers.
+//!
+//! 1. A guest is a future, wrapped in [`Sliced`]. The [`Ticker`] advances wasmtime's epoch every millisecond, and running guests then yield.
+//!    The ticker sleeps while no guest runs.
+//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container over its quota sleeps. `thread_time.rs` measures the poll,
+//!    without a system call if it was short.
+//! 3. A guest that waits before its slice ends *answers*. It runs on tokio's threads, beside its connections.
+//! 4. A guest that uses up its slice *spins*. It moves to a thread of its own (`spinning.rs`) until it waits again. `wakes.rs` tells a yield
+//!    from a wait: a yielding future wakes itself.
+//! 5. The kernel chooses between the threads. A spinning guest's thread is the nicer, the less CPU its container requests (`priority.rs`).
+//! 6. Busy services would starve those threads. So `shares.rs` lowers the niceness until spinning guests get half of the services' time,
+//!    both weighted by their requests.
+//!
+//! A component with files may block its thread, so tokio's other tasks leave that thread first. Under virtual time there are no threads and
+//! no ticker: a slice is a count of instructions. `permits.rs` and `reuse.rs` decide how many instances exist, not when they run.
+//!
+//! The bench `wasm-cpu` measures steps 1 and 2, `wasm-http` step 3, `wasm-hostile` steps 4 and 5, and `wasm-shares` step 6.
 
 use std::cell::Cell;
 use std::fmt;

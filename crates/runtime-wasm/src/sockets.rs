@@ -8,6 +8,7 @@ pub(crate) mod connection;
 mod lookup;
 mod tcp;
 mod udp;
+pub(crate) mod wasi1;
 mod wasi2;
 mod wasi3;
 

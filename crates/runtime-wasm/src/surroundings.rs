@@ -7,6 +7,7 @@ use wasmtime::component::{Linker, Resource, ResourceTable};
 use wasmtime_wasi::filesystem::{Descriptor, Dir, OpenMode};
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder, WasiView as _};
 
+use crate::exit;
 use crate::guest::Guest;
 use crate::slices;
 use crate::volume::Folder;
@@ -32,7 +33,8 @@ impl Preopen {
 pub(crate) struct Surroundings {
     pub(crate) args: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
-    pub(crate) working_dir: Option<String>,
+    pub(crate) working_dir: String,
+    /// The working directory comes first.
     pub(crate) preopens: Vec<Preopen>,
 }
 
@@ -40,9 +42,6 @@ impl Surroundings {
     /// Gives a module all of it.
     pub(crate) fn furnish(&self, builder: &mut WasiCtxBuilder) -> wasmtime::Result<()> {
         builder.args(&self.args).envs(&self.env);
-        if let Some(dir) = &self.working_dir {
-            builder.initial_cwd(dir);
-        }
         for preopen in &self.preopens {
             builder.preopened_dir(&preopen.folder.host, &preopen.guest, preopen.perms())?;
         }
@@ -79,7 +78,8 @@ fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -
     let mut environment = linker.instance(&format!("wasi:cli/environment@{version}"))?;
     environment.func_wrap("get-environment", |guest, (): ()| Ok((guest.data().surroundings.env.clone(),)))?;
     environment.func_wrap("get-arguments", |guest, (): ()| Ok((guest.data().surroundings.args.clone(),)))?;
-    environment.func_wrap(working_dir, |guest, (): ()| Ok((guest.data().surroundings.working_dir.clone(),)))?;
+    environment.func_wrap(working_dir, |guest, (): ()| Ok((Some(guest.data().surroundings.working_dir.clone()),)))?;
+    linker.instance(&format!("wasi:cli/exit@{version}"))?.func_wrap("exit", |_, (status,)| exit::without_code(status))?;
     let mut preopens = linker.instance(&format!("wasi:filesystem/preopens@{version}"))?;
     preopens.func_wrap_async("get-directories", |mut guest, (): ()| {
         Box::new(async move {

@@ -1,14 +1,18 @@
-//! The few programs that a Wasm container has beside its own: `tar` and `test`, on the pod's volumes, for `kubectl cp`.
+//! The few programs that a Wasm container has beside its own: `ls`, `cat`, and `tar` and `test` for `kubectl cp`.
 //!
 //! They see what the guest sees, and nothing else: each volume is a capability, so no link leads out of one.
+
+mod look;
 
 use std::cell::Cell;
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use cap_std::fs::{Dir, OpenOptions};
+use coracle_guest_contract::absolute;
 
 use crate::surroundings::Preopen;
+use crate::volume::innermost;
 
 /// What `tar` ends with when something went wrong.
 const TAR_FAILED: i32 = 2;
@@ -26,6 +30,10 @@ pub(crate) enum Tool {
     Unpack { folder: String },
     /// `test -d PATH`, or `-e` or `-f`.
     Test { kind: char, path: String },
+    /// `ls PATH..`.
+    List(look::Listing, Vec<String>),
+    /// `cat FILE..`.
+    Cat(Vec<String>),
 }
 
 impl Tool {
@@ -34,6 +42,8 @@ impl Tool {
         let program = command.first()?.rsplit('/').next()?;
         match program {
             "tar" => Some(tar(&command[1..])),
+            "ls" => Some(look::ls(&command[1..])),
+            "cat" if command.len() > 1 => Some(Ok(Self::Cat(command[1..].to_vec()))),
             "test" => match &command[1..] {
                 [flag, path] if matches!(flag.as_str(), "-d" | "-e" | "-f") => {
                     let kind = flag.chars().nth(1).unwrap_or('e');
@@ -57,6 +67,8 @@ impl Tool {
             Self::Pack(paths) => pack(preopens, paths, stdout),
             Self::Unpack { folder } => unpack(preopens, folder, stdin),
             Self::Test { kind, path } => return i32::from(!test(preopens, *kind, path)),
+            Self::Cat(paths) => return look::each("cat", paths, stderr, |path| look::cat(preopens, path, stdout)),
+            Self::List(listing, paths) => return look::each("ls", paths, stderr, |path| listing.list(preopens, path, paths.len() > 1, stdout)),
         };
         match result {
             Ok(()) => 0,
@@ -113,26 +125,16 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
     }
 }
 
-/// A volume, and the path inside it that a guest's path leads to.
+/// A volume, and the path inside it that a guest's path leads to. A relative path starts in the first preopen.
 fn locate(preopens: &[Preopen], path: &str) -> io::Result<(Dir, PathBuf, bool)> {
-    let whole = Path::new("/").join(path);
-    let mut clean = PathBuf::from("/");
-    for part in whole.components() {
-        match part {
-            Component::Normal(part) => clean.push(part),
-            Component::ParentDir => _ = clean.pop(),
-            _ => {}
-        }
-    }
-    let inside = |preopen: &&Preopen| clean.starts_with(&preopen.guest);
-    let found = preopens.iter().filter(inside).max_by_key(|preopen| preopen.guest.len());
-    let Some(preopen) = found else {
+    let start = preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
+    let whole = absolute(&format!("{start}/{path}"));
+    let Some((preopen, rest)) = innermost(preopens, &whole) else {
         let why = format!("{path}: not in a volume; a Wasm container has no other files");
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
     };
-    let rest = clean.strip_prefix(&preopen.guest).unwrap_or(Path::new("")).to_owned();
     let dir = preopen.folder.open()?;
-    Ok((dir, if rest.as_os_str().is_empty() { PathBuf::from(".") } else { rest }, preopen.read_only))
+    Ok((dir, if rest.as_os_str().is_empty() { PathBuf::from(".") } else { rest.to_owned() }, preopen.read_only))
 }
 
 fn test(preopens: &[Preopen], kind: char, path: &str) -> bool {
@@ -420,6 +422,24 @@ mod tests {
             archive.append_data(&mut header, name, io::empty()).unwrap();
             let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive.into_inner().unwrap());
             assert_eq!((code, err.contains(why)), (TAR_FAILED, true), "{why}");
+        }
+    }
+
+    #[test]
+    fn ls_and_cat_show_the_files_of_the_working_directory_and_follow_no_link_out() {
+        let (dir, preopens) = volume(false);
+        for name in ["note", ".hidden"] {
+            std::fs::write(dir.path().join(name), "hello").unwrap();
+        }
+        std::os::unix::fs::symlink("/etc", dir.path().join("out")).unwrap();
+        let shown = |text| String::from_utf8(run(&preopens, text, b"").1).unwrap();
+        assert_eq!(shown("ls"), "note\nout\n");
+        assert_eq!(shown("ls -a /data"), ".hidden\nnote\nout\n");
+        assert!(shown("ls -l note").starts_with("-rw-") && shown("ls -l note").ends_with(" 5 note\n"));
+        assert_eq!(shown("cat note /data/.hidden"), "hellohello");
+        for text in ["ls out", "cat out/passwd", "cat missing"] {
+            let (code, out, _) = run(&preopens, text, b"");
+            assert_eq!((code, out.len()), (1, 0), "{text}");
         }
     }
 

@@ -1,7 +1,10 @@
 //! Volumes and the other files of a pod: folders below the pod's own, opened for guests as preopens.
 //!
 //! WASI gives guests folders, never single files. What Kubernetes mounts as a file (a `subPath` of a ConfigMap, the
-//! termination message) is put into a folder made for the container, which the guest sees in the file's parent's place.
+//! termination message) is put into the container's private root. Where a volume hides that place, or the root is read-only,
+//! the file gets a folder of its own, which the guest sees as the file's parent.
+
+mod root;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,6 +17,7 @@ use cap_std::fs::Dir;
 use coracle_images::files;
 use coracle_node::runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
 
+use self::root::Root;
 use crate::surroundings::Preopen;
 
 /// The most of a termination message that is read: Kubernetes' own bound.
@@ -103,35 +107,40 @@ impl PodDir {
         self.0.join("files")
     }
 
-    fn container(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
+    fn container(&self, spec: &ContainerSpec, instance: u32) -> Result<PathBuf, String> {
         let name = one_component(&spec.id.container)?;
-        Ok(self.0.join("containers").join(format!("{}-{}", name.display(), spec.id.instance)))
+        Ok(self.0.join("containers").join(format!("{}-{instance}", name.display())))
     }
 
     /// Finds or makes everything that a container mounts.
     pub(crate) fn prepare(&self, spec: &ContainerSpec) -> Result<Prepared, String> {
-        let own = self.container(spec)?;
+        let own = self.container(spec, spec.id.instance)?;
+        // Each start has a new root. After a restart of the node, the same instance's folder may exist, with a guest's links in it.
+        for old in [&self.container(spec, spec.id.instance.wrapping_sub(1))?, &own] {
+            files::remove_dir(old).map_err(|error| format!("remove the container's old files: {error}"))?;
+        }
         files::create_private_dir(&own).map_err(|error| format!("make the container's folder: {error}"))?;
         let mut preopens: Vec<Preopen> = Vec::new();
         let own = fs::canonicalize(&own).map_err(|error| format!("find the container's folder: {error}"))?;
-        let mut made = Made { own, dirs: BTreeMap::new() };
+        let mut single_files = Vec::new();
         for mount in &spec.mounts {
             match self.mounted(mount)? {
                 Mounted::Dir { folder, is_given } => {
                     let read_only = mount.read_only || is_given;
                     preopens.push(Preopen { folder, guest: mount.path.clone(), read_only });
                 }
-                Mounted::File(file) => {
-                    let target = made.place(&mount.path)?;
-                    copy(file, &target.folder.host.join(&target.path))
-                        .map_err(|error| format!("mount {}: {error}", mount.path))?;
-                }
+                Mounted::File(file) => single_files.push((file, &mount.path)),
             }
+        }
+        let mut made = Made { root: Root::create(own.join("root"), spec, &preopens)?, own, dirs: BTreeMap::new() };
+        for (file, path) in single_files {
+            let target = made.place(&preopens, path)?;
+            copy(file, &target.folder.host.join(&target.path)).map_err(|error| format!("mount {path}: {error}"))?;
         }
         let termination_message = if let Some(file) = mounted_above(&preopens, &spec.termination_message_path) {
             file
         } else {
-            let file = made.place(&spec.termination_message_path)?;
+            let file = made.place(&preopens, &spec.termination_message_path)?;
             fs::write(file.folder.host.join(&file.path), b"")
                 .map_err(|error| format!("make the termination message: {error}"))?;
             file
@@ -142,6 +151,10 @@ impl PodDir {
             }
             preopens.push(Preopen { folder: host.into(), guest, read_only: false });
         }
+        if innermost(&preopens, "/").is_none() {
+            preopens.push(made.root.preopen());
+        }
+        root::start_in(&mut preopens, spec.working_dir.as_deref().unwrap_or("/"))?;
         Ok(Prepared { preopens, termination_message })
     }
 
@@ -217,15 +230,20 @@ fn copy(mut from: fs::File, to: &Path) -> io::Result<()> {
 /// Folders made for single files of a container, by where the guest sees them.
 struct Made {
     own: PathBuf,
+    root: Root,
     dirs: BTreeMap<String, PathBuf>,
 }
 
 impl Made {
     /// Where to put the file that the guest is to see at a path.
-    fn place(&mut self, guest_path: &str) -> Result<PlacedFile, String> {
+    fn place(&mut self, mounts: &[Preopen], guest_path: &str) -> Result<PlacedFile, String> {
         let path = Path::new(guest_path);
         let name = path.file_name().ok_or_else(|| format!("{guest_path:?} is no path of a file"))?;
         let parent = path.parent().map_or_else(|| "/".to_owned(), |parent| parent.to_string_lossy().into_owned());
+        let (root, inside) = (self.root.preopen(), self.root.folder(&parent)?);
+        if innermost(mounts, &parent).is_none() && (!root.read_only || parent == "/") {
+            return Ok(PlacedFile { folder: root.folder, path: inside.join(name) });
+        }
         let next = self.own.join(self.dirs.len().to_string());
         let dir = self.dirs.entry(parent).or_insert(next);
         files::create_private_dir(dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
@@ -264,11 +282,15 @@ fn on_disk(found: &fs::Metadata) -> u64 {
     found.len()
 }
 
+/// The innermost folder that holds a guest's path, and the rest of the path.
+pub(crate) fn innermost<'a>(preopens: &'a [Preopen], guest_path: &'a str) -> Option<(&'a Preopen, &'a Path)> {
+    let above = preopens.iter().filter_map(|preopen| Some((preopen, Path::new(guest_path).strip_prefix(&preopen.guest).ok()?)));
+    above.max_by_key(|(preopen, _)| preopen.guest.len())
+}
+
 /// Where a guest's path is, if it is in a mount.
 fn mounted_above(preopens: &[Preopen], guest_path: &str) -> Option<PlacedFile> {
-    let inside = |preopen: &&Preopen| Path::new(guest_path).starts_with(&preopen.guest);
-    let mount = preopens.iter().filter(inside).max_by_key(|preopen| preopen.guest.len())?;
-    let rest = Path::new(guest_path).strip_prefix(&mount.guest).ok()?;
+    let (mount, rest) = innermost(preopens, guest_path)?;
     Some(PlacedFile { folder: mount.folder.clone(), path: relative(rest.to_str()?).ok()?.to_owned() })
 }
 

@@ -137,7 +137,8 @@ const HOST: &str = r#"
 (func $print (param $at i32) (param $length i32)
   (call $print_to (i32.const 1) (local.get $at) (local.get $length)))
 (func $open (param $at i32) (param $length i32) (param $flags i32) (param $rights i64) (result i32) (local $fd i32)
-  (local.set $fd (i32.const 3))
+  ;; The volumes follow the working directory.
+  (local.set $fd (i32.const 4))
   (loop $next
     (if (i32.eqz (call $path_open (local.get $fd) (i32.const 1) (local.get $at) (local.get $length)
                    (local.get $flags) (local.get $rights) (local.get $rights) (i32.const 0) (i32.const 20)))

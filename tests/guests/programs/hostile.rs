@@ -43,7 +43,7 @@ fn escape() {
         "/data/up/secret",
         "/data/folder/up/secret",
         "../../../../secret",
-        "secret",
+        "/tmp/../../secret",
     ] {
         println!("{path} {}", if fs::read(path).is_ok() { "is read" } else { "is not there" });
         assert!(fs::write(path, "mine").is_err(), "{path} is written");

@@ -38,7 +38,7 @@ impl RuntimeHost for Host {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => self.logs.started(id),
             RuntimeEvent::ContainerExited { id, exit } => {
                 self.logs.ended(id, exit.code != 0);
-                if exit.message.is_none() && exit.code != 0 {
+                if exit.code != 0 {
                     exit.log_tail = self.logs.tail(id, LOG_TAIL_LINES, LOG_TAIL_BYTES);
                 }
             }

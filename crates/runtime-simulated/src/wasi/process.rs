@@ -13,8 +13,6 @@ const REALTIME: u32 = 0;
 const MONOTONIC: u32 = 1;
 /// The clocks' resolution, in nanoseconds: virtual time has every one of them.
 const RESOLUTION: u64 = 1;
-/// From here on exit codes are kept for signals.
-const EXIT_CODES_END: u32 = 126;
 /// The most that is waited for at one time.
 const SUBSCRIPTIONS_MAX: u32 = 1_024;
 /// Bytes of a subscription, and of an event.
@@ -78,10 +76,7 @@ pub(super) fn link(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
 }
 
 fn exit(code: u32) -> wasmtime::Error {
-    if code >= EXIT_CODES_END {
-        return wasmtime::Error::msg("exit with invalid exit status outside of [0..126)");
-    }
-    Exited(code.cast_signed()).into()
+    Exited(coracle_guest_contract::exit::status(code)).into()
 }
 
 fn put_sizes(ram: &mut Ram<'_>, texts: &[String], count: u32, size: u32) -> Result<(), Errno> {

@@ -49,17 +49,48 @@ fn paths_that_lead_out_of_a_volume_are_refused() {
 }
 
 #[test]
-fn a_mounted_file_and_the_termination_message_are_seen_in_folders_of_their_own() {
+fn a_mounted_file_and_the_termination_message_lie_in_the_root() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("app.yaml", "1")])).unwrap();
     let prepared = pod.prepare(&spec(vec![mount("/etc/app/config.yaml", Some("app.yaml"))])).unwrap();
     let seen: Vec<_> = prepared.preopens.iter().map(|preopen| preopen.guest.as_str()).collect();
-    assert_eq!(seen, ["/dev", "/etc/app"]);
-    assert_eq!(fs::read_to_string(prepared.preopens[1].folder.host.join("config.yaml")).unwrap(), "1");
+    assert_eq!(seen, ["/"]);
+    assert_eq!(fs::read_to_string(prepared.preopens[0].folder.host.join("etc/app/config.yaml")).unwrap(), "1");
     assert_eq!(termination_message(&prepared.termination_message), None);
-    fs::write(prepared.preopens[0].folder.host.join("termination-log"), "x".repeat(5_000)).unwrap();
+    fs::write(prepared.preopens[0].folder.host.join("dev/termination-log"), "x".repeat(5_000)).unwrap();
     assert_eq!(termination_message(&prepared.termination_message).unwrap().len(), 4_096);
+}
+
+#[test]
+fn the_working_directory_comes_first_and_a_read_only_root_leaves_the_termination_message_writable() {
+    let dir = tempfile::tempdir().unwrap();
+    let pod = PodDir(dir.path().into());
+    pod.write_volume("config", &VolumeSource::Files(vec![file("sub/a", "1")])).unwrap();
+    let mut spec = spec(vec![mount("/config", None)]);
+    let mut seen = |working_dir: &str, read_only_root| {
+        (spec.working_dir, spec.security.read_only_root) = (Some(working_dir.to_owned()), read_only_root);
+        let shown = |preopen: &Preopen| format!("{}{}", preopen.guest, if preopen.read_only { ":ro" } else { "" });
+        pod.prepare(&spec).map(|prepared| prepared.preopens.iter().map(shown).collect::<Vec<_>>().join(" "))
+    };
+    assert_eq!(seen("/app", false).unwrap(), "/app /config:ro /");
+    assert_eq!(seen("/app", true).unwrap(), "/app:ro /config:ro /dev /:ro");
+    assert_eq!(seen("/config/sub", false).unwrap(), "/config/sub:ro /config:ro /");
+    assert!(seen("/config/none", false).unwrap_err().starts_with("enter the working directory /config/none"));
+    assert!(seen(&"/a".repeat(100_000), false).unwrap_err().contains("levels"));
+}
+
+#[test]
+fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (pod, mut spec) = (PodDir(dir.path().into()), spec(Vec::new()));
+    for instance in [0, 0, 1] {
+        spec.id.instance = instance;
+        let root = pod.prepare(&spec).unwrap().preopens.remove(0).folder.host;
+        assert!(pod.used().containers["web"] < 1 << 20);
+        fs::write(root.join("tmp/large"), vec![1; 1 << 20]).unwrap();
+        assert!(pod.used().containers["web"] >= 1 << 20);
+    }
 }
 
 #[test]
@@ -92,7 +123,7 @@ fn files_from_the_cluster_are_read_only_whatever_the_mount_says() {
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
     let prepared = pod.prepare(&spec(vec![Mount { read_only: false, ..mount("/config", None) }])).unwrap();
-    assert!(prepared.preopens[0].read_only);
+    assert!(prepared.preopens[1].read_only);
 }
 
 /// A link in the place of a folder that was mounted by itself was followed by each instance that was made later.
@@ -108,7 +139,7 @@ fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {
     fs::rename(volume.join("a/b"), volume.join("moved")).unwrap();
     std::os::unix::fs::symlink("../../../..", volume.join("a/b")).unwrap();
     assert_eq!(fs::read_to_string(volume.join("a/b/file")).unwrap(), "outside");
-    let seen = &prepared.preopens[0].folder;
+    let seen = &prepared.preopens[1].folder;
     assert_eq!(fs::read_to_string(seen.host.join("file")).unwrap(), "inside");
     assert_eq!(seen.open().unwrap().read_to_string("file").unwrap(), "inside");
     assert!(pod.prepare(&spec(vec![mount("/own", Some("a/b"))])).is_err());

@@ -6,7 +6,7 @@ use coracle_node::runtime::{
 };
 use coracle_runtime_wasm::WasmOptions;
 
-use crate::support::{POD, World, spec};
+use crate::support::{POD, World, filler, spec};
 
 /// Writes a text to a descriptor and exits.
 fn says(text: &str, descriptor: u32, code: u32) -> String {
@@ -25,7 +25,7 @@ fn says(text: &str, descriptor: u32, code: u32) -> String {
     )
 }
 
-/// Opens a file below its first preopened folder and exits with the file's first byte, or with 1.
+/// Opens a file below its first volume and exits with the file's first byte, or with 1.
 const FIRST_BYTE: &str = r#"(module
     (import "wasi_snapshot_preview1" "path_open"
         (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
@@ -34,7 +34,7 @@ const FIRST_BYTE: &str = r#"(module
     (memory (export "memory") 1)
     (data (i32.const 64) "code")
     (func (export "_start")
-        (if (call $open (i32.const 3) (i32.const 0) (i32.const 64) (i32.const 4) (i32.const 0)
+        (if (call $open (i32.const 4) (i32.const 0) (i32.const 64) (i32.const 4) (i32.const 0)
                 (i64.const 2) (i64.const 0) (i32.const 0) (i32.const 32))
             (then (call $exit (i32.const 1))))
         (i32.store (i32.const 0) (i32.const 128))
@@ -51,6 +51,39 @@ fn output_reaches_the_log_and_the_exit_code_the_agent() {
     let id = world.launch(&says("no database", 2, 3), |spec| spec.id.instance = 1);
     assert_eq!(world.exit(&id).code, 3);
     assert_eq!(world.log(&id, "stderr"), "no database");
+}
+
+#[test]
+fn an_exit_status_from_126_on_is_the_programs_own() {
+    let world = World::new();
+    for (instance, (given, code)) in (0..).zip([(126, 126), (u32::MAX, 255)]) {
+        let exit = world.run(&says("", 1, given), |spec| spec.id.instance = instance);
+        assert_eq!((exit.code, exit.message), (code, None));
+    }
+}
+
+#[test]
+fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for() {
+    let exit = World::new().run(r#"(module (memory 257) (func (export "_start")))"#, |spec| spec.limits.memory = Some(16 << 20));
+    assert_eq!(exit.reason.as_deref(), Some("OOMKilled"));
+    assert!(exit.message.unwrap().ends_with("asks for 16.1 MiB at its start"));
+}
+
+/// wasmtime's documentation denies that Winch has epochs. It has them, and the quick start depends on that.
+#[test]
+fn a_large_image_says_that_it_compiles_and_its_quick_code_can_be_stopped() {
+    let world = World::new();
+    let spins = says("spins", 1, 0).replace("(call $exit (i32.const 0))", &format!("(loop (br 0)) return {}", filler()));
+    let id = world.launch(&spins, |_| {});
+    let message = world.host.wait("Compiling", |event| match event {
+        RuntimeEvent::Compiling { message, .. } => Some(message.clone()),
+        _ => None,
+    });
+    assert!(message.starts_with("Compiling image \"guest\" (0.6 MB) to machine code"), "{message}");
+    world.wait_for_output(&id);
+    world.send(RuntimeCommand::KillContainer(id.clone()));
+    assert_eq!(world.exit(&id).code, 137);
+    world.end();
 }
 
 #[test]

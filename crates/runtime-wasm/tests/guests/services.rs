@@ -13,7 +13,7 @@ use coracle_node::runtime::{
 };
 use futures_io::{AsyncRead, AsyncWrite};
 
-use crate::support::{POD, World, block_on, spec};
+use crate::support::{POD, World, block_on, check_broken_answer, spec};
 
 /// The example's first release, built once a test run.
 fn web() -> &'static [u8] {
@@ -95,6 +95,14 @@ fn a_service_answers_on_its_port_and_logs() {
     let missing = ProbeResult::Failure("HTTP probe failed with statuscode: 404".to_owned());
     assert_eq!(world.probe(get("/missing")), missing);
     assert_eq!(world.host.listening(), ["main"]);
+}
+
+#[test]
+fn an_answer_whose_handler_traps_is_cut_and_logged_with_its_path() {
+    let world = World::new();
+    let id = world.launch_component("half", |_| {});
+    while world.probe(ProbeAction::Tcp { host: None, port: 8080 }) != ProbeResult::Success {}
+    check_broken_answer(&world, &id);
 }
 
 #[test]

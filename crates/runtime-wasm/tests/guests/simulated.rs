@@ -67,6 +67,7 @@ fn container(wait: u64) -> ContainerSpec {
     ContainerSpec {
         args: vec!["--all".to_owned()],
         env: vec![("WAIT".to_owned(), wait.to_string())],
+        working_dir: Some("/own/start".to_owned()),
         mounts: vec![mount("given"), mount("own")],
         ..spec("everything")
     }
@@ -116,7 +117,7 @@ fn a_program_of_the_standard_library_finds_what_it_finds_in_production() {
     world.start(&id).unwrap();
     assert_eq!(world.exit(&id), exit);
     assert_eq!(steady(&printed), steady(&world.log(&id, "stdout")));
-    assert_eq!((exit.code, exit.message.as_deref()), (3, Some("done")), "{printed}");
+    assert_eq!((exit.code, exit.message.as_deref()), (200, Some("done")), "{printed}");
     assert!(printed.contains("moved Ok(\"hello!\")"), "{printed}");
 }
 

@@ -408,3 +408,26 @@ pub(crate) fn echo(stream: ByteStream) {
 pub(crate) fn spec(image: &str) -> ContainerSpec {
     ContainerSpec::new(ContainerId { pod: POD.into(), container: "main".to_owned(), instance: 0 }, image)
 }
+
+/// Instructions that make an image large. After a `return` they compile in no time.
+pub(crate) fn filler() -> String {
+    "f64.const 0 drop ".repeat(60_000)
+}
+
+/// Asks a handler that starts its answer and traps at the first byte of the request's body. Checks that the client and the log can tell.
+pub(crate) fn check_broken_answer(world: &World, id: &ContainerId) {
+    let mut stream = world.open(8080).unwrap().compat();
+    let answer = block_on(async {
+        let head = "POST /half?secret HTTP/1.1\r\nhost: web\r\nconnection: close\r\ncontent-length: 1\r\n\r\n";
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut answer = Vec::new();
+        while !answer.ends_with(b"half\r\n") {
+            answer.push(stream.read_u8().await.unwrap());
+        }
+        stream.write_all(b"!").await.unwrap();
+        let _ = stream.read_to_end(&mut answer).await;
+        String::from_utf8(answer).unwrap()
+    });
+    assert!(answer.contains("chunked") && answer.ends_with("half\r\n"), "the body has no last chunk: {answer:?}");
+    world.wait_for_log(id, "stderr", "POST /half: the answer broke off");
+}

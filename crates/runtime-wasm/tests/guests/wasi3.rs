@@ -6,11 +6,11 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use coracle_node::runtime::{
-    ByteStream, ContainerId, ContainerSpec, Exit, Limits, ProbeAction, ProbeResult, RuntimeCommand, Terminal,
+    ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction, ProbeResult, RuntimeCommand, Terminal,
 };
 use coracle_runtime_wasm::WasmOptions;
 
-use crate::support::{OTHER_POD, POD, World, block_on, exchange_over, spec};
+use crate::support::{OTHER_POD, POD, World, block_on, check_broken_answer, exchange_over, filler, spec};
 
 /// `tests/programs/wasi3`, built once in each process that runs tests.
 pub(crate) fn guest(name: &str) -> Vec<u8> {
@@ -115,7 +115,9 @@ fn a_command_prints_and_ends_with_its_own_code() {
     let world = world();
     let (exit, said) = run(&world, "hello", &["hello", "world"], Limits::default());
     assert_eq!((exit.code, said.as_str()), (0, "hello world\n"));
-    assert_eq!(run(&world, "fail", &["fail"], Limits::default()).0.code, 1);
+    let (failed, _) = run(&world, "fail", &["fail"], Limits::default());
+    assert_eq!((failed.code, failed.message.as_deref()), (1, Some(EXIT_STATUS_UNKNOWN)));
+    assert_eq!(run(&world, "one", &["exit", "1"], Limits::default()).0.message, None);
     assert_eq!(run(&world, "exit", &["exit", "7"], Limits::default()).0.code, 7);
     assert_eq!(run(&world, "trap", &["trap"], Limits::default()).0.code, 134);
 }
@@ -263,12 +265,33 @@ fn a_body_is_given_back_as_it_comes() {
 }
 
 #[test]
+fn a_large_service_answers_every_request_while_its_quick_code_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
+    options.state_dir = Some(dir.path().to_owned());
+    let world = World::with(options);
+    // The sections of another component, without its header.
+    let unused = wat::parse_str(format!("(component (core module (func return {})))", filler())).unwrap();
+    world.runtime.import("service", &[&guest("service"), &unused[8..]].concat()).unwrap();
+    serving(&world, Limits::default());
+    let mut instances_since = 0;
+    while instances_since < 2 {
+        let (status, body) = get(&world, "/count");
+        assert_eq!(status, 200);
+        let is_optimised = std::fs::read_dir(dir.path().join("compiled")).unwrap().next().is_some();
+        instances_since += u32::from(is_optimised && body.starts_with("request 1 of"));
+    }
+}
+
+#[test]
 fn a_trap_is_500_for_those_it_was_at_and_the_service_goes_on() {
     let world = world();
     let id = serving(&world, Limits::default());
     assert_eq!(get(&world, "/count").0, 200);
     assert_eq!(get(&world, "/trap").0, 500);
     world.wait_for_log(&id, "stderr", "a request failed");
+    world.wait_for_log(&id, "stderr", "GET /trap: the guest ended without an answer");
+    check_broken_answer(&world, &id);
     assert_eq!(get(&world, "/error").0, 500);
     world.wait_for_log(&id, "stderr", "answered with an error");
     assert_eq!(get(&world, "/count").0, 200);

@@ -13,6 +13,15 @@ fn main() {
     let denied = fs::write("/given/new", "x").unwrap_err();
     println!("given is only read: {:?}", denied.raw_os_error());
 
+    fs::write("/tmp/scratch", "private").unwrap();
+    assert_eq!(fs::read_to_string("tmp/scratch").unwrap(), "private");
+    let mut top: Vec<_> = fs::read_dir("/").unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    top.sort();
+    assert_eq!(top, ["dev", "given", "own", "tmp"]);
+    std::env::set_current_dir(std::env::var("PWD").unwrap()).unwrap();
+    fs::write("here", "").unwrap();
+    assert!(fs::exists("/own/start/here").unwrap());
+
     fs::create_dir_all("/own/a/b").unwrap();
     let mut file = OpenOptions::new().read(true).write(true).create_new(true).open("/own/a/b/file").unwrap();
     file.write_all(b"hello world").unwrap();
@@ -55,5 +64,5 @@ fn main() {
     let numbers: HashMap<u32, u32> = (0..100).map(|number| (number, number)).collect();
     println!("drawn order {:?}", numbers.keys().take(3).collect::<Vec<_>>());
     fs::write("/dev/termination-log", "done").unwrap();
-    std::process::exit(3);
+    std::process::exit(200);
 }

@@ -33,6 +33,16 @@ impl wasip3::exports::http::handler::Guest for Service {
                 wasi3::say(format!("asked {seen} times\n")).await;
                 Ok(text(200, "logged\n".to_owned()))
             }
+            "/half" => {
+                let (mut asked, _) = Request::consume_body(request, wit_future::new(|| Ok(())).1);
+                let (mut to, body) = wit_stream::new();
+                wit_bindgen::spawn_local(async move {
+                    to.write_all(b"half".to_vec()).await;
+                    asked.next().await;
+                    panic!("asked to");
+                });
+                Ok(Response::new(Fields::new(), Some(body), wit_future::new(|| Ok(None)).1).0)
+            }
             "/trap" => panic!("asked to"),
             "/spin" => {
                 if !rest.is_empty() {

@@ -1,0 +1,264 @@
+//! Compiles each image once, so that a pod starts soon and then runs fast.
+//!
+//! The cost of an image is the size of its functions. Small and large images have separate queues, and each queue takes the cheapest first.
+//! Cranelift compiles a small image directly. Winch compiles a large one first, and Cranelift follows at a low priority.
+//! New instances then take the optimised code; a running instance keeps the code that it started with.
+//! Only optimised code is kept in files.
+
+mod machine_code;
+mod queue;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use coracle_guest_contract::code_size;
+use coracle_guest_contract::offers::{self, Calls};
+use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
+use tokio::sync::{OnceCell, watch};
+
+use self::machine_code::{CodeFiles, MachineCode};
+use self::queue::Queue;
+use crate::engine::{Engines, Flavor, Metering};
+use crate::options::WasmOptions;
+use crate::program::{Code, Compiled, Program};
+
+/// Compiled programs kept in memory beyond those that run: each is about the size of its code.
+const KEPT_MAX: usize = 64;
+/// The bytes of functions from which an image is large. Cranelift takes about a second of processor time for them.
+pub(crate) const LARGE: u64 = 512 << 10;
+/// The niceness of a compilation that no container waits for: it gets a tenth of a busy core.
+const BACKGROUND: i32 = 10;
+
+/// Compiles, and remembers.
+#[derive(Debug)]
+pub(crate) struct Compiler {
+    files: CodeFiles,
+    images: Arc<ImageStore>,
+    engines: Arc<Engines>,
+    quick_start: bool,
+    /// Reads images and loads kept code, so neither waits for a compilation.
+    reading: Queue,
+    small: Queue,
+    large: Queue,
+    background: Queue,
+    kept: Mutex<Kept>,
+}
+
+#[derive(Default, Debug)]
+struct Kept {
+    /// Each entry with the value of `clock` at its last use.
+    programs: BTreeMap<(String, Metering), (Arc<Entry>, u64)>,
+    clock: u64,
+    /// The size in bytes of the last large image, and the time until it could run.
+    last_large: Option<(u64, Duration)>,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    program: OnceCell<Arc<Program>>,
+    /// True while the image is in the queue of large ones, or compiles there.
+    is_slow: watch::Sender<bool>,
+}
+
+/// An image that has passed the checks.
+#[derive(Clone)]
+struct Job {
+    digest: String,
+    /// The engine of its optimised code.
+    flavor: Arc<Flavor>,
+    calls: Calls,
+    cost: u64,
+}
+
+impl Compiler {
+    pub(crate) fn new(dir: Option<PathBuf>, images: Arc<ImageStore>, engines: Arc<Engines>, options: &WasmOptions) -> Self {
+        let queue = || Queue::new(options.compile_concurrency);
+        Self {
+            files: CodeFiles(dir),
+            images,
+            engines,
+            // wasmtime supports Winch at its first tier, with fuzzing and security releases, on x86-64.
+            quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
+            reading: queue(),
+            small: queue(),
+            large: queue(),
+            background: Queue::new(1),
+            kept: Mutex::default(),
+        }
+    }
+
+    /// The program of an image, compiled if it has to be. The error says what is wrong with the image.
+    ///
+    /// Calls `on_slow` when it has to wait for the compilation of a large image.
+    pub(crate) async fn program(
+        self: &Arc<Self>,
+        image: &Image,
+        metering: Metering,
+        on_slow: impl FnOnce(),
+    ) -> Result<Arc<Program>, String> {
+        let entry = self.entry(&image.digest, metering);
+        let watch = async {
+            let _ = entry.is_slow.subscribe().wait_for(|is_slow| *is_slow).await;
+            on_slow();
+            std::future::pending().await
+        };
+        // Boxed, because every pod's task would have room for it otherwise.
+        let program = entry.program.get_or_try_init(|| Box::pin(self.build(image, metering, &entry)));
+        tokio::select! {
+            biased;
+            program = program => program.cloned(),
+            never = watch => never,
+        }
+    }
+
+    /// The sentence for a container that waits for a large image of `size` bytes.
+    pub(crate) fn waiting_message(&self, name: &str, size: u64) -> String {
+        let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
+        let mut message = format!("Compiling image {name:?} ({}) to machine code", megabytes(size));
+        if let Some((size, took)) = self.kept().last_large {
+            let _ = write!(message, "; an image of {} took {:.1} s on this node", megabytes(size), took.as_secs_f64());
+        }
+        message
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn entry(&self, digest: &str, metering: Metering) -> Arc<Entry> {
+        let mut kept = self.kept();
+        kept.clock += 1;
+        let now = kept.clock;
+        let key = (digest.to_owned(), metering);
+        if kept.programs.len() >= KEPT_MAX && !kept.programs.contains_key(&key) {
+            let oldest = kept.programs.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| key.clone());
+            oldest.and_then(|oldest| kept.programs.remove(&oldest));
+        }
+        let (entry, used) = kept.programs.entry(key).or_default();
+        *used = now;
+        Arc::clone(entry)
+    }
+
+    /// Waits for a place in a queue, then does the work on a thread that may block.
+    async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        queue: &Queue,
+        cost: u64,
+        work: impl FnOnce(&Self) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let (place, compiler) = (queue.enter(cost).await, Arc::clone(self));
+        let done = tokio::task::spawn_blocking(move || {
+            let _place = place;
+            work(&compiler)
+        });
+        done.await.map_err(|error| format!("compiling failed: {error}"))?
+    }
+
+    async fn build(self: &Arc<Self>, image: &Image, metering: Metering, entry: &Entry) -> Result<Arc<Program>, String> {
+        let digest = image.digest.clone();
+        let (job, kept) = self.run(&self.reading, image.size, move |this| this.read(digest, metering)).await?;
+        if let Some(compiled) = kept {
+            return Program::new(job.flavor, &compiled);
+        }
+        if job.cost < LARGE {
+            return self.run(&self.small, job.cost, move |this| this.optimised_program(&job)).await;
+        }
+        entry.is_slow.send_replace(true);
+        let program = self.build_large(job, image.size, metering).await;
+        entry.is_slow.send_replace(false);
+        program
+    }
+
+    async fn build_large(self: &Arc<Self>, job: Job, size: u64, metering: Metering) -> Result<Arc<Program>, String> {
+        // A guest's count of instructions must not depend on the moment of its start.
+        let may_be_quick = self.quick_start && metering == Metering::Off;
+        let again = job.clone();
+        let built = self.run(&self.large, job.cost, move |this| {
+            let started = Instant::now();
+            // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift has the last word on an image.
+            let quick = may_be_quick.then(|| this.quick_program(&job)).and_then(|quick| {
+                quick.inspect_err(|error| tracing::debug!(digest = job.digest, error, "no quick code")).ok()
+            });
+            let is_quick = quick.is_some();
+            let program = quick.map_or_else(|| this.optimised_program(&job), Ok)?;
+            this.kept().last_large = Some((size, started.elapsed()));
+            Ok((program, is_quick))
+        });
+        let (program, is_quick) = built.await?;
+        if is_quick {
+            tokio::spawn(Arc::clone(self).optimise_later(again, Arc::downgrade(&program)));
+        }
+        Ok(program)
+    }
+
+    /// Replaces a program's quick code. After a failure the quick code stays in use.
+    async fn optimise_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
+        let digest = job.digest.clone();
+        let replaced = self.run(&self.background, job.cost, move |this| {
+            let Some(program) = program.upgrade() else { return Ok(()) };
+            let compiled = this.optimise(&job, BACKGROUND)?;
+            program.replace(Code::link(job.flavor, &compiled)?);
+            Ok(())
+        });
+        if let Err(error) = replaced.await {
+            tracing::warn!(digest, error, "cannot optimise an image; its pods keep the quick code");
+        }
+    }
+
+    /// Checks an image and looks for its kept code. A waiting job holds no contents: the compilation reads them again.
+    fn read(&self, digest: String, metering: Metering) -> Result<(Job, Option<Compiled>), String> {
+        let bytes = self.contents(&digest)?;
+        let calls = offers::calls(&bytes);
+        let flavor = self.engines.flavor(metering, calls)?;
+        offers::check(&bytes)?;
+        let kept = self.files.load(&flavor, &digest);
+        Ok((Job { digest, flavor, calls, cost: code_size(&bytes) }, kept))
+    }
+
+    fn contents(&self, digest: &str) -> Result<Arc<[u8]>, String> {
+        self.images.contents(digest).map_err(|error| format!("{:#}", wasmtime::Error::new(error)))
+    }
+
+    fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
+        let flavor = self.engines.quick(job.calls)?;
+        let compiled = MachineCode::compile(&flavor.engine, &self.contents(&job.digest)?, 0)?.load(&flavor.engine)?;
+        Program::new(flavor, &compiled)
+    }
+
+    fn optimised_program(&self, job: &Job) -> Result<Arc<Program>, String> {
+        Program::new(Arc::clone(&job.flavor), &self.optimise(job, 0)?)
+    }
+
+    fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
+        let was_stored = self.images.has(&job.digest);
+        let code = MachineCode::compile(&job.flavor.engine, &self.contents(&job.digest)?, niceness)?;
+        let compiled = self.files.keep(&job.flavor, &job.digest, &code);
+        // An image that was removed during its compilation leaves no file.
+        if was_stored && !self.images.has(&job.digest) {
+            self.files.remove(&job.digest);
+        }
+        compiled
+    }
+
+    /// The size of the compiled code that is kept of an image, in bytes.
+    pub(crate) fn size(&self, digest: &str) -> u64 {
+        compiled_size(self.files.dir(), digest)
+    }
+
+    /// The details of an image; `None`: there is none of this name.
+    pub(crate) fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
+        self.images.inspect(name, self.files.dir())
+    }
+
+    /// Removes compiled code of an image that is gone.
+    pub(crate) fn forget(&self, digest: &str) {
+        self.kept().programs.retain(|(kept, _), _| kept != digest);
+        self.files.remove(digest);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,101 @@
+//! Makes machine code, keeps it in files and loads it. All code that the runtime runs without a check passes through this module.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coracle_guest_contract::{is_component, not_wasm};
+use coracle_images::files;
+use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
+use wasmtime::component::Component;
+use wasmtime::{Engine, Module, Precompiled};
+
+use crate::engine::Flavor;
+use crate::priority;
+use crate::program::Compiled;
+
+/// The bytes of an image that justify another thread.
+const BYTES_A_THREAD: usize = 32 << 10;
+
+/// The output of one compilation in this process.
+pub(super) struct MachineCode(Vec<u8>);
+
+impl MachineCode {
+    /// Compiles an image on threads of this niceness, which end with the compilation.
+    ///
+    /// In a shared pool a small image would wait for the functions of a large one. The allocator would also keep each thread's free memory.
+    pub(super) fn compile(engine: &Engine, image: &[u8], niceness: i32) -> Result<Self, String> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let compile =
+            || if is_component(image) { engine.precompile_component(image) } else { engine.precompile_module(image) };
+        let compiled = ThreadPoolBuilder::new()
+            .num_threads(cores.min(1 + image.len() / BYTES_A_THREAD))
+            .thread_name(|_| "coracle-compile".to_owned())
+            .start_handler(move |_| priority::for_spinning(niceness))
+            .build_scoped(ThreadBuilder::run, |pool| pool.install(compile));
+        compiled.map_err(|error| format!("cannot start the compiler's threads: {error}"))?.map(Self).map_err(not_wasm)
+    }
+
+    /// Copies the code into executable memory. Fails if the program exceeds a bound of the engine's pool.
+    pub(super) fn load(&self, engine: &Engine) -> Result<Compiled, String> {
+        #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
+        // SAFETY: only `compile` makes this type, from wasmtime's own output.
+        let loaded = unsafe {
+            match Engine::detect_precompiled(&self.0) {
+                Some(Precompiled::Component) => Component::deserialize(engine, &self.0).map(Compiled::Component),
+                _ => Module::deserialize(engine, &self.0).map(Compiled::Module),
+            }
+        };
+        loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
+    }
+}
+
+/// The folder of machine code, with a file for each image and engine. `None`: the runtime keeps no files.
+#[derive(Debug)]
+pub(super) struct CodeFiles(pub(super) Option<PathBuf>);
+
+impl CodeFiles {
+    pub(super) fn dir(&self) -> Option<&Path> {
+        self.0.as_deref()
+    }
+
+    fn path(&self, flavor: &Flavor, digest: &str) -> Option<PathBuf> {
+        let hex = digest.strip_prefix("sha256:")?;
+        Some(self.dir()?.join(format!("{hex}-{}.cwasm", flavor.compatibility)))
+    }
+
+    /// Maps an image's file, if there is a usable one.
+    pub(super) fn load(&self, flavor: &Flavor, digest: &str) -> Option<Compiled> {
+        let path = self.path(flavor, digest).filter(|path| path.exists())?;
+        let engine = &flavor.engine;
+        #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
+        // SAFETY: only this user may enter the folder, and only `keep` writes there, a whole file at a time.
+        // wasmtime checks its own version and settings in the file.
+        let loaded = unsafe {
+            match Engine::detect_precompiled_file(&path) {
+                Ok(Some(Precompiled::Component)) => Component::deserialize_file(engine, &path).map(Compiled::Component),
+                _ => Module::deserialize_file(engine, &path).map(Compiled::Module),
+            }
+        };
+        loaded.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "cannot load compiled code")).ok()
+    }
+
+    /// Keeps code for the next start and loads it. Of a mapped file, only the pages in use take memory.
+    pub(super) fn keep(&self, flavor: &Flavor, digest: &str, code: &MachineCode) -> Result<Compiled, String> {
+        if let Some(path) = self.path(flavor, digest)
+            && let Err(error) = files::write_atomically(&path, &code.0, 0o600)
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot keep compiled code");
+        }
+        self.load(flavor, digest).map_or_else(|| code.load(&flavor.engine), Ok)
+    }
+
+    /// Removes an image's files.
+    pub(super) fn remove(&self, digest: &str) {
+        let (Some(dir), Some(hex)) = (self.dir(), digest.strip_prefix("sha256:")) else { return };
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(hex) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! A queue that admits the cheapest job first and starves none.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::oneshot;
+
+/// Places for a fixed number of jobs. Each image has at most one waiting job for each engine.
+#[derive(Clone, Debug)]
+pub(super) struct Queue(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    free: usize,
+    /// The cost of all jobs that were admitted after a wait. A job's rank is this sum at its arrival plus its own cost.
+    /// So later jobs overtake it only until they have cost as much as it does.
+    admitted: u64,
+    arrivals: u64,
+    /// The cost of each job, by rank and arrival.
+    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<Place>)>,
+}
+
+/// The right to run one job. Dropping it admits the next.
+#[derive(Debug)]
+pub(super) struct Place(Option<Queue>);
+
+impl Queue {
+    pub(super) fn new(places: usize) -> Self {
+        Self(Arc::new(Mutex::new(State { free: places.max(1), admitted: 0, arrivals: 0, waiting: BTreeMap::new() })))
+    }
+
+    /// Joins the queue. The job leaves it when the receiver is dropped.
+    pub(super) fn enter(&self, cost: u64) -> oneshot::Receiver<Place> {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.lock();
+        if state.free > 0 {
+            state.free -= 1;
+            drop(state);
+            let _ = sender.send(Place(Some(self.clone())));
+        } else {
+            state.arrivals += 1;
+            let rank = (state.admitted.saturating_add(cost), state.arrivals);
+            state.waiting.insert(rank, (cost, sender));
+        }
+        receiver
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the next job out, or frees a place if no job waits.
+    fn pop(&self) -> Option<oneshot::Sender<Place>> {
+        let mut state = self.lock();
+        let Some((_, (cost, job))) = state.waiting.pop_first() else {
+            state.free += 1;
+            return None;
+        };
+        state.admitted = state.admitted.saturating_add(cost);
+        Some(job)
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let Some(queue) = self.0.take() else { return };
+        while let Some(job) = queue.pop() {
+            match job.send(Self(Some(queue.clone()))) {
+                Ok(()) => return,
+                Err(mut unwanted) => unwanted.0 = None,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cheap_jobs_overtake_a_costly_one_until_they_have_cost_as_much() {
+        let queue = Queue::new(1);
+        let mut running = queue.enter(1).try_recv().unwrap();
+        let mut costly = queue.enter(100);
+        for _ in 0..3 {
+            let mut cheap = queue.enter(30);
+            drop(running);
+            running = cheap.try_recv().unwrap();
+        }
+        let _cheap = queue.enter(30);
+        drop(running);
+        assert!(costly.try_recv().is_ok());
+    }
+
+    #[test]
+    fn a_job_that_leaves_takes_no_place_with_it() {
+        let queue = Queue::new(1);
+        let (admitted, waiting) = (queue.enter(1), queue.enter(1));
+        drop(waiting);
+        drop(admitted);
+        let (mut next, mut last) = (queue.enter(1), queue.enter(1));
+        let _place = next.try_recv().unwrap();
+        assert!(last.try_recv().is_err());
+    }
+}

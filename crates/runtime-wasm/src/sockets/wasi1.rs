@@ -1,0 +1,147 @@
+//! Listening sockets for core modules, so that the stock toolchains of Go, C and zig can build servers.
+//!
+//! WASI 0.1 can accept connections but cannot bind: the host has to supply the listener. Here the descriptor `100000 + PORT` is a TCP
+//! listener at that port of the pod. It opens at its first use. Calls about lower descriptors go to wasmtime's own WASI.
+
+mod descriptors;
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use wasmtime::{AsContextMut as _, Caller, Extern, Linker};
+use wasmtime_wasi::p1::types::{Errno, Error, Event, EventFdReadwrite, Eventrwflags, Eventtype, Subscription, SubscriptionU};
+use wasmtime_wasi::p1::wasi_snapshot_preview1::{self as abi, WasiSnapshotPreview1 as _};
+use wiggle::{GuestMemory, GuestPtr, GuestType as _};
+
+pub(crate) use self::descriptors::Descriptors;
+use self::descriptors::{Call, is_socket, pointer};
+use crate::guest::Guest;
+
+/// The module that guests import WASI 0.1 from.
+pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
+/// The most subscriptions of one wait that includes sockets.
+const SUBSCRIPTIONS_MAX: u32 = 16_384;
+
+/// Replaces the functions of WASI 0.1 that apply to sockets. The linker must allow shadowing.
+pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    // Each row has a function, its arguments after the descriptor, and how to call our version and wasmtime's.
+    macro_rules! by_descriptor {
+        ($($name:ident($($argument:ident: $type:ty),*) => ours $(.$ours:tt)?, theirs $(.$theirs:tt)?;)*) => {$(
+            linker.func_wrap_async(MODULE, stringify!($name), |mut caller, (fd, $($argument),*): (i32, $($type),*)| {
+                Box::new(async move {
+                    let export = caller.get_export("memory");
+                    let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                    if !is_socket(fd as u32) {
+                        return abi::$name(&mut guest.wasi, &mut memory, fd, $($argument),*)$(.$theirs)?;
+                    }
+                    let mut call = Call { open: &mut guest.descriptors, net: &guest.network, memory, fd: fd as u32 };
+                    errno(call.$name($($argument),*)$(.$ours)?)
+                })
+            })?;
+        )*};
+    }
+    by_descriptor! {
+        fd_close() => ours, theirs.await;
+        fd_fdstat_get(out: i32) => ours, theirs.await;
+        fd_fdstat_set_flags(flags: i32) => ours, theirs;
+        fd_filestat_get(out: i32) => ours, theirs.await;
+        fd_read(buffers: i32, count: i32, out: i32) => ours.await, theirs.await;
+        fd_write(buffers: i32, count: i32, out: i32) => ours.await, theirs.await;
+        sock_accept(flags: i32, out: i32) => ours.await, theirs;
+        sock_recv(buffers: i32, count: i32, flags: i32, out: i32, out_flags: i32) => ours.await, theirs;
+        sock_send(buffers: i32, count: i32, flags: i32, out: i32) => ours.await, theirs;
+        sock_shutdown(how: i32) => ours, theirs;
+    }
+    linker.func_wrap_async(MODULE, "poll_oneoff", |mut caller, (wanted, events, count, out): (i32, i32, i32, i32)| {
+        Box::new(async move {
+            let export = caller.get_export("memory");
+            let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+            let read = pointer::<Subscription>(wanted).as_array((count as u32).min(SUBSCRIPTIONS_MAX));
+            let read: Vec<_> = read.iter().map_while(|at| memory.read(at.ok()?).ok()).collect();
+            if read.len() != count as usize || read.iter().all(|wanted| socket_of(wanted).is_none()) {
+                drop(read);
+                return abi::poll_oneoff(&mut guest.wasi, &mut memory, wanted, events, count, out).await;
+            }
+            errno(Box::pin(wait(guest, read)).await.and_then(|happened| {
+                memory.write(pointer(out), happened.len() as u32)?;
+                for (index, event) in (0..).zip(happened) {
+                    memory.write(pointer::<Event>(events).add(index)?, event)?;
+                }
+                Ok(())
+            }))
+        })
+    })?;
+    Ok(())
+}
+
+/// The memory and the state of a calling guest, prepared as wasmtime's own functions expect them.
+fn enter<'a>(
+    caller: &'a mut Caller<'_, Guest>,
+    export: Option<&'a Extern>,
+) -> wasmtime::Result<(GuestMemory<'a>, &'a mut Guest)> {
+    let fuel = caller.as_context_mut().hostcall_fuel();
+    caller.data_mut().wasi.set_hostcall_fuel(fuel);
+    match export {
+        Some(Extern::Memory(memory)) => {
+            let (bytes, guest) = memory.data_and_store_mut(caller);
+            Ok((GuestMemory::Unshared(bytes), guest))
+        }
+        Some(Extern::SharedMemory(memory)) => Ok((GuestMemory::Shared(memory.data()), caller.data_mut())),
+        _ => Err(wasmtime::Error::msg("the module exports no `memory`")),
+    }
+}
+
+/// The number that a call returns, or the trap that ends the guest.
+fn errno(result: Result<(), Error>) -> wasmtime::Result<i32> {
+    result.map_or_else(Error::downcast, |()| Ok(Errno::Success)).map(|errno| errno as i32)
+}
+
+fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
+    let (fd, kind) = match &subscription.u {
+        SubscriptionU::FdRead(on) => (on.file_descriptor.into(), Eventtype::FdRead),
+        SubscriptionU::FdWrite(on) => (on.file_descriptor.into(), Eventtype::FdWrite),
+        SubscriptionU::Clock(_) => return None,
+    };
+    is_socket(fd).then_some((fd, kind))
+}
+
+/// Waits for sockets, clocks and other descriptors together.
+async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec<Event>, Error> {
+    let (sockets, others): (Vec<_>, Vec<_>) = subscriptions.into_iter().partition(|wanted| socket_of(wanted).is_some());
+    let mut others = pin!(wait_in_wasmtime(&mut guest.wasi, others));
+    poll_fn(|cx| {
+        let (mut events, is_over) = match others.as_mut().poll(cx)? {
+            Poll::Ready(events) => (events, true),
+            Poll::Pending => (Vec::new(), false),
+        };
+        for wanted in &sockets {
+            if let Some((fd, type_)) = socket_of(wanted)
+                && let Poll::Ready(error) = guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
+            {
+                let fd_readwrite = EventFdReadwrite { nbytes: 1, flags: Eventrwflags::empty() };
+                events.push(Event { userdata: wanted.userdata, error, type_, fd_readwrite });
+            }
+        }
+        if is_over || !events.is_empty() { Poll::Ready(Ok(events)) } else { Poll::Pending }
+    })
+    .await
+}
+
+/// wasmtime reads subscriptions from a guest's memory only, so it gets a small memory that holds its part of them.
+async fn wait_in_wasmtime(wasi: &mut wasmtime_wasi::p1::WasiP1Ctx, wanted: Vec<Subscription>) -> Result<Vec<Event>, Error> {
+    if wanted.is_empty() {
+        return std::future::pending().await;
+    }
+    let (count, align) = (wanted.len() as u32, Subscription::guest_align());
+    let mut bytes = vec![0_u8; (count * (Subscription::guest_size() + Event::guest_size())) as usize + align];
+    let start = bytes.as_ptr().align_offset(align);
+    let mut memory = GuestMemory::Unshared(&mut bytes[start..]);
+    let first = GuestPtr::<Subscription>::new(0);
+    let events = first.add(count)?.cast::<Event>();
+    for (index, subscription) in (0..).zip(wanted) {
+        memory.write(first.add(index)?, subscription)?;
+    }
+    let happened = wasi.poll_oneoff(&mut memory, first, events, count).await?;
+    (0..happened).map(|index| Ok(memory.read(events.add(index)?)?)).collect()
+}

@@ -1,0 +1,63 @@
+//! A container's private `/`, and its working directory.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coracle_guest_contract::absolute;
+use coracle_node::runtime::ContainerSpec;
+
+use super::{Folder, innermost};
+use crate::surroundings::Preopen;
+
+/// The most levels of a folder that is made for a manifest's path. The libraries create folders recursively.
+const LEVELS_MAX: usize = 64;
+
+/// The root of a container that has not run yet, so no guest has put a link into it.
+pub(super) struct Root {
+    host: PathBuf,
+    read_only: bool,
+}
+
+impl Root {
+    /// Makes the root in an empty folder, with `/tmp` and the mount points, so that a listing shows them.
+    pub(super) fn create(host: PathBuf, spec: &ContainerSpec, mounts: &[Preopen]) -> Result<Self, String> {
+        let root = Self { host, read_only: spec.security.read_only_root };
+        for path in mounts.iter().map(|mount| mount.guest.as_str()).chain(["/tmp"]).chain(spec.working_dir.as_deref()) {
+            root.folder(path)?;
+        }
+        Ok(root)
+    }
+
+    /// Makes the folder that the guest sees at a path, and returns its path relative to the root.
+    pub(super) fn folder(&self, guest: &str) -> Result<PathBuf, String> {
+        let inside = PathBuf::from(format!(".{}", absolute(guest)));
+        if inside.components().count() > LEVELS_MAX {
+            return Err(format!("a path of the container has more than {LEVELS_MAX} levels"));
+        }
+        fs::create_dir_all(self.host.join(&inside)).map_err(|error| format!("make {guest}: {error}"))?;
+        Ok(inside)
+    }
+
+    pub(super) fn preopen(&self) -> Preopen {
+        Preopen { folder: self.host.clone().into(), guest: "/".to_owned(), read_only: self.read_only }
+    }
+}
+
+/// Makes the working directory the first preopen: WASI 0.1 has no working directory, and Go and zig start in the first folder.
+pub(super) fn start_in(preopens: &mut Vec<Preopen>, working_dir: &str) -> Result<(), String> {
+    if let Some(index) = preopens.iter().position(|preopen| Path::new(&preopen.guest) == Path::new(working_dir)) {
+        preopens[..=index].rotate_right(1);
+        return Ok(());
+    }
+    let failed = |error| format!("enter the working directory {working_dir}: {error}");
+    let (above, rest) = innermost(preopens, working_dir).ok_or_else(|| failed(std::io::ErrorKind::NotFound.into()))?;
+    // Other containers may put links into a volume: the folder is made and opened inside of it.
+    let volume = above.folder.open().map_err(failed)?;
+    if !above.read_only {
+        volume.create_dir_all(rest).map_err(failed)?;
+    }
+    let folder = Folder::inside(volume.open_dir(rest).map_err(failed)?, &above.folder.host.join(rest));
+    let preopen = Preopen { folder, guest: working_dir.to_owned(), read_only: above.read_only };
+    preopens.insert(0, preopen);
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! A service that starts its answer, waits for a byte of the request's body, and traps.
+
+use wasip2::http::types::{Fields, IncomingRequest, OutgoingResponse, ResponseOutparam};
+
+wasip2::http::proxy::export!(Half);
+
+struct Half;
+
+impl wasip2::exports::http::incoming_handler::Guest for Half {
+    fn handle(request: IncomingRequest, out: ResponseOutparam) {
+        let response = OutgoingResponse::new(Fields::new());
+        let (asked, body) = (request.consume().unwrap(), response.body().unwrap());
+        ResponseOutparam::set(out, Ok(response));
+        body.write().unwrap().blocking_write_and_flush(b"half").unwrap();
+        asked.stream().unwrap().blocking_read(1).unwrap();
+        panic!("asked to");
+    }
+}
+
+fn main() {}
