@@ -3,12 +3,13 @@
 //! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, members (or members-writes, members-idle, members-catch-up,
 //! members-failover), network (or network-proxy, network-dns, network-services), containers (or containers-start, containers-many,
 //! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-density, wasm-cpu, wasm-hostile, wasm-shares); all of them without an argument.
+//! The part languages (or one example, as in languages-python) measures a given binary, and runs only when it is named.
 //! Times are real, on this machine as it is now: the figures of a busy one are worse, the CPU times less so.
 
 use std::process::ExitCode;
 
 use coracle_benches::{
-    Report, access, client, containers, cpu, definitions, deletions, deployment, lists, members, network, scheduling,
+    Report, access, client, containers, cpu, definitions, deletions, deployment, languages, lists, members, network, scheduling,
     start, tunnel, wasm, writes,
 };
 
@@ -82,6 +83,10 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         let of_wasm = |part: &str| wanted("wasm") || wanted(part);
         if wasm::PARTS.into_iter().any(of_wasm) {
             wasm::measure(&mut report, of_wasm, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
+        }
+        let of_languages = |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));
+        if !parts.is_empty() {
+            languages::measure(&mut report, of_languages).await?;
         }
         anyhow::Ok(())
     })?;

@@ -9,6 +9,7 @@ pub mod cpu;
 pub mod definitions;
 pub mod deletions;
 pub mod deployment;
+pub mod languages;
 pub mod lists;
 pub mod members;
 pub mod network;

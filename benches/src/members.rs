@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::load::{Api, Load, Measured};
+use crate::report::{process_cpu, process_memory};
 use crate::{Report, Target};
 
 /// The argument that makes the bench's program a member.
@@ -165,18 +166,12 @@ impl Member {
 
     /// The processor time that it has used.
     pub(crate) fn cpu(&self) -> anyhow::Result<Duration> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
-        // A tick is a hundredth of a second on Linux.
-        Ok(Duration::from_millis(ticks * 10))
+        process_cpu(self.child.id())
     }
 
     /// Bytes of it that are in memory.
     pub(crate) fn resident(&self) -> anyhow::Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("it runs")?;
-        Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
+        process_memory(self.child.id())
     }
 
     /// What another one joins its cluster by: where it is, and a token.

@@ -1,111 +1,82 @@
-//! Guests in other languages than Rust: C, by the compiler in PyPI's ziglang, and Python, by componentize-py.
+//! The programs of `docs/guests`, built by their own toolchains and run as pods.
 
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Embedded, User};
+use crate::harness::{Cluster, Embedded, User, eventually};
 use crate::tests;
 
 tests! {
-    a_program_in_c_is_a_pod: [Kubectl, Python("ziglang")],
-    a_program_in_python_is_a_pod: [Kubectl, Python("componentize_py")],
+    a_program_in_c_is_served: [Kubectl, Python("ziglang")],
+    a_program_in_zig_is_served: [Kubectl, Python("ziglang")],
+    programs_in_rust_are_served: [Kubectl],
+    a_program_in_go_is_served: [Kubectl, Program("go")],
+    a_program_in_python_says_that_it_compiles_and_is_served: [Kubectl, Python("componentize_py")],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
+const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-const C: &str = r#"
-#include <stdio.h>
-#include <stdlib.h>
-
-int main(int argc, char **argv) {
-    printf("C says %s to %s\n", getenv("WORD"), argv[1]);
-    return argc == 2 ? 4 : 5;
-}
-"#;
-
-const PYTHON: &str = r#"
-import os
-import sys
-from wit_world import exports
-
-
-class Run(exports.Run):
-    def run(self):
-        print("Python says", os.environ["WORD"], "to", sys.argv[1])
-        for line in open("/etc/settings/greeting"):
-            print(line.strip())
-"#;
-
-#[track_caller]
-fn build(folder: &Path, arguments: &[&str]) {
-    let built = Command::new("python3").args(arguments).current_dir(folder).output().expect("python3 runs");
+/// Checks that a page shows an example's source, builds the example, and creates its pod.
+fn launch(cluster: &User, page: &str, source: &str) {
+    let read = |path: String| std::fs::read_to_string(path).expect("the file is in the repository");
+    let shown = read(format!("{TOP}/docs/guests/{page}.md"));
+    assert!(shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))), "{page}.md differs from {source}");
+    let (name, _) = source.split_once('/').expect("an example has a folder");
+    let mut build = Command::new(format!("{TOP}/examples/guests/hello/build"));
+    build.env("CARGO_TARGET_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/hello")).env_remove("CARGO_ENCODED_RUSTFLAGS");
+    let built = build.arg(name).arg(cluster.path("hello.wasm")).output().expect("the script runs");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let image = format!("test/{name}:v1");
+    cluster.coracle(&["image", "import", &image, "hello.wasm"]).ok();
+    let container = json!({"name": "main", "image": image, "ports": [{"containerPort": 8080}]});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}});
+    assert_eq!(cluster.http().json("POST", PODS, &pod).code, 201);
 }
 
-/// WASI's interfaces, from the crate that implements them.
-fn interfaces() -> PathBuf {
-    let metadata = Command::new(env!("CARGO"))
-        .args(["metadata", "--locked", "--format-version", "1"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .expect("cargo runs");
-    assert!(metadata.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&metadata.stderr));
-    let metadata: Value = serde_json::from_slice(&metadata.stdout).expect("cargo answers in JSON");
-    let packages = metadata["packages"].as_array().expect("there are packages");
-    let wasi =
-        packages.iter().find(|package| package["name"] == "wasmtime-wasi").expect("it is built on wasmtime-wasi");
-    let manifest = Path::new(wasi["manifest_path"].as_str().expect("a package has a manifest"));
-    manifest.with_file_name("src").join("p2/wit")
+fn check_served(cluster: &User, name: &str, language: &str) {
+    let (path, greeting) = (format!("{PODS}/{name}:8080/proxy/"), format!("Hello from {language}\n"));
+    eventually("the pod answers", || {
+        let answer = cluster.http().get(&path);
+        if answer.text == greeting { Ok(()) } else { Err(answer) }
+    });
+    assert_eq!(cluster.http().get(&path).text, greeting, "it takes a second connection");
 }
 
-/// Runs an image to its end; its pod.
-fn run(cluster: &User, name: &str, phase: &str) -> Value {
-    cluster.coracle(&["image", "import", &format!("test/{name}:v1"), &format!("{name}.wasm")]).ok();
-    cluster.apply(
-        &json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
-            "spec": {
-                "restartPolicy": "Never",
-                "containers": [{
-                    "name": "main", "image": format!("test/{name}:v1"),
-                    "args": ["you"], "command": [name],
-                    "env": [{"name": "WORD", "value": "hello"}],
-                    "volumeMounts": [{"name": "settings", "mountPath": "/etc/settings"}],
-                }],
-                "volumes": [{"name": "settings", "configMap": {"name": "settings"}}],
-            },
-        })
-        .to_string(),
-    );
-    cluster.wait(&format!("{name} ends"), &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == phase)
-}
-
-fn cluster() -> Embedded {
+fn a_program_in_c_is_served() {
     let cluster = Embedded::up();
-    let settings = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"greeting": "good morning"}});
-    cluster.apply(&settings.to_string());
-    cluster
+    launch(&cluster, "c", "c/main.c");
+    check_served(&cluster, "c", "C");
 }
 
-fn a_program_in_c_is_a_pod() {
-    let cluster = cluster();
-    cluster.write("c.c", C);
-    build(cluster.directory(), &["-m", "ziglang", "cc", "-target", "wasm32-wasi", "-Os", "-o", "c.wasm", "c.c"]);
-    let pod = run(&cluster, "c", "Failed");
-    assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 4);
-    assert_eq!(cluster.kubectl("logs c"), "C says hello to you\n");
+fn a_program_in_zig_is_served() {
+    let cluster = Embedded::up();
+    launch(&cluster, "zig", "zig/main.zig");
+    check_served(&cluster, "zig", "zig");
 }
 
-fn a_program_in_python_is_a_pod() {
-    let cluster = cluster();
-    cluster.write("app.py", PYTHON);
-    let interfaces = interfaces();
-    let main = "import sys; from componentize_py import script; sys.exit(script())";
-    let world = ["-d", interfaces.to_str().expect("a path is UTF-8"), "-w", "wasi:cli/command@0.2.12"];
-    let rest = ["componentize", "app", "-o", "python.wasm"];
-    build(cluster.directory(), &[&["-c", main][..], &world, &rest].concat());
-    run(&cluster, "python", "Succeeded");
-    assert_eq!(cluster.kubectl("logs python"), "Python says hello to you\ngood morning\n");
+fn programs_in_rust_are_served() {
+    let cluster = Embedded::up();
+    launch(&cluster, "rust", "rust-net/main.rs");
+    launch(&cluster, "rust", "rust-http/src/lib.rs");
+    check_served(&cluster, "rust-net", "Rust");
+    check_served(&cluster, "rust-http", "Rust");
+}
+
+/// A large image gets a process of its own, whose end also ends the optimising compilation.
+fn a_program_in_go_is_served() {
+    let cluster = Cluster::up();
+    launch(&cluster, "go", "go/main.go");
+    check_served(&cluster, "go", "Go");
+}
+
+fn a_program_in_python_says_that_it_compiles_and_is_served() {
+    let cluster = Cluster::up();
+    launch(&cluster, "python", "python/app.py");
+    let waits = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling";
+    cluster.wait("the pod says why it waits", &format!("{PODS}/python"), waits);
+    check_served(&cluster, "python", "Python");
+    let events = cluster.kubectl("get events --field-selector reason=Compiling -o jsonpath={.items[*].message}");
+    assert!(events.starts_with("Compiling image \"test/python:v1\" ("), "{events}");
 }

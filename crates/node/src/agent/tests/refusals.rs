@@ -140,9 +140,9 @@ fn a_running_pod_is_not_asked_again_when_the_agent_restarts() {
 
 #[test]
 fn what_a_failed_container_printed_is_its_message_only_where_that_is_asked_for() {
-    let message = |policy: &str| {
-        let mut h = Harness::new();
-        let exit = Exit { code: 1, signal: None, reason: None, message: None, log_tail: Some("no disk\n".into()) };
+    let message = |policy: &str, message: Option<&str>| {
+        let (mut h, message) = (Harness::new(), message.map(str::to_owned));
+        let exit = Exit { code: 1, signal: None, reason: None, message, log_tail: Some("no disk\n".into()) };
         h.script("img", Script { exit: Some((secs(1), exit)), ..Script::runs() });
         let mut pod = pod("web");
         pod["spec"]["restartPolicy"] = json!("Never");
@@ -151,8 +151,11 @@ fn what_a_failed_container_printed_is_its_message_only_where_that_is_asked_for()
         h.advance(secs(2));
         h.status("web")["containerStatuses"][0]["state"]["terminated"]["message"].clone()
     };
-    assert_eq!(message("FallbackToLogsOnError"), "no disk\n");
-    assert_eq!(message("File"), json!(null));
+    assert_eq!(message("FallbackToLogsOnError", None), "no disk\n");
+    assert_eq!(message("File", None), json!(null));
+    let lost = Some(crate::runtime::EXIT_STATUS_UNKNOWN);
+    assert_eq!(message("FallbackToLogsOnError", lost), "no disk\n");
+    assert_eq!(message("File", lost).as_str(), lost);
 }
 
 #[test]
