@@ -9,8 +9,8 @@
 use std::process::ExitCode;
 
 use coracle_benches::{
-    Report, access, client, containers, cpu, definitions, deletions, deployment, languages, lists, members, network, scheduling,
-    start, tunnel, wasm, writes,
+    Report, access, client, containers, cpu, definitions, deletions, deployment, languages, lists, members, network,
+    scheduling, start, tunnel, wasm, writes,
 };
 
 /// The one of the binary `coracle`.

@@ -39,7 +39,9 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     for (name, target) in EXAMPLES.into_iter().filter(|(name, _)| wanted(name)) {
         let dir = tempfile::tempdir()?;
         let file = dir.path().join("guest.wasm");
-        output(Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guests/hello/build")).arg(name).arg(&file))?;
+        output(
+            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guests/hello/build")).arg(name).arg(&file),
+        )?;
         report.figure(&format!("{name}: size"), file.metadata()?.len() as f64 / 1e3, "kB", Target::None);
         Node::up(dir.path()).await?.measure(report, &file, target).await?;
         if let Some(took) = in_wasmtime(&file) {
@@ -100,14 +102,19 @@ impl Node {
     async fn up(dir: &Path) -> anyhow::Result<Self> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut up = coracle(dir)?;
-        up.args(["up", "--docker", "off", "--host-network", "off", "--listen", &address.to_string(), "--data-dir"]).arg(dir.join("data"));
+        up.args(["up", "--docker", "off", "--host-network", "off", "--listen", &address.to_string(), "--data-dir"])
+            .arg(dir.join("data"));
         let process = Process(up.stdout(Stdio::null()).spawn()?);
         let kubeconfig = dir.join("kubeconfig");
         until("the cluster is up", async || kubeconfig.exists().then_some(())).await?;
-        let kubectl = |arguments: &[&str]| output(Command::new("kubectl").env("HOME", dir).env("KUBECONFIG", &kubeconfig).args(arguments));
-        let setting = |template: &str| kubectl(&["config", "view", "--raw", "-o", "go-template", "--template", template]);
+        let kubectl = |arguments: &[&str]| {
+            output(Command::new("kubectl").env("HOME", dir).env("KUBECONFIG", &kubeconfig).args(arguments))
+        };
+        let setting =
+            |template: &str| kubectl(&["config", "view", "--raw", "-o", "go-template", "--template", template]);
         let token = setting("{{(index .users 0).user.token}}")?;
-        let ca_certificate = setting(r#"{{index (index .clusters 0).cluster "certificate-authority-data" | base64decode}}"#)?;
+        let ca_certificate =
+            setting(r#"{{index (index .clusters 0).cluster "certificate-authority-data" | base64decode}}"#)?;
         until("the node is ready", async || kubectl(&["wait", "nodes", "--all", "--for=condition=Ready"]).ok()).await?;
         Ok(Self { process, api: Api { address, token, ca_certificate }, dir: dir.to_owned() })
     }
@@ -121,13 +128,17 @@ impl Node {
         let mut api = self.api.connect().await?;
         api.bytes("POST", PODS, &pod).await?;
         let path = format!("{PODS}/{name}/log");
-        let log = until("the pod prints", async || api.bytes("GET", &path, &Value::Null).await.ok().filter(|log| log.contains(&b'\n')));
+        let log = until("the pod prints", async || {
+            api.bytes("GET", &path, &Value::Null).await.ok().filter(|log| log.contains(&b'\n'))
+        });
         Ok(log.await?.starts_with(b"starting"))
     }
 
     fn compiles(&self) -> bool {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.0.id())).into_iter().flatten().flatten();
-        threads.filter_map(|thread| std::fs::read(thread.path().join("comm")).ok()).any(|name| name.starts_with(b"coracle-compile"))
+        threads
+            .filter_map(|thread| std::fs::read(thread.path().join("comm")).ok())
+            .any(|name| name.starts_with(b"coracle-compile"))
     }
 
     async fn measure(self, report: &mut Report, file: &Path, target: Target) -> anyhow::Result<()> {
@@ -153,7 +164,12 @@ impl Node {
         for number in 0..IDLE_PODS {
             self.starts(&format!("idle-{number}"), 2 * enough).await?;
         }
-        report.figure("  resident memory of a further pod", (resident()? - memory) / f64::from(IDLE_PODS), "MiB", Target::None);
+        report.figure(
+            "  resident memory of a further pod",
+            (resident()? - memory) / f64::from(IDLE_PODS),
+            "MiB",
+            Target::None,
+        );
         output(coracle(&self.dir)?.args(["down", "--data-dir"]).arg(self.dir.join("data"))).map(drop)
     }
 }

@@ -116,16 +116,16 @@ fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> 
 
 /// The processor time that another process has used.
 pub(crate) fn process_cpu(pid: u32) -> anyhow::Result<Duration> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
-        // A tick is a hundredth of a second on Linux.
-        Ok(Duration::from_millis(ticks * 10))
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+    let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
+    // A tick is a hundredth of a second on Linux.
+    Ok(Duration::from_millis(ticks * 10))
 }
 
 /// The resident bytes of another process.
 pub(crate) fn process_memory(pid: u32) -> anyhow::Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("it runs")?;
-        Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("it runs")?;
+    Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }

@@ -31,7 +31,8 @@ fn launch(cluster: &User, page: &str, source: &str) {
     let image = format!("test/{name}:v1");
     cluster.coracle(&["image", "import", &image, "hello.wasm"]).ok();
     let container = json!({"name": "main", "image": image, "ports": [{"containerPort": 8080}]});
-    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}});
+    let pod =
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}});
     assert_eq!(cluster.http().json("POST", PODS, &pod).code, 201);
 }
 

@@ -182,7 +182,8 @@ impl ResourceLimiter for InstanceMemory {
     }
 
     fn memories(&self) -> usize {
- MEMORIES_MAX }
+        MEMORIES_MAX
+    }
 
     fn memory_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {
         self.undo();

@@ -120,7 +120,12 @@ fn add_root(preopens: &mut Vec<Preopen>, spec: &ContainerSpec) -> Result<(), Str
         if !read_only {
             folder.create_folders(&path).ok()?;
         }
-        matches!(folder.find(&path), Ok(Entry::Folder(_))).then(|| Preopen { folder, path, guest: start.clone(), read_only })
+        matches!(folder.find(&path), Ok(Entry::Folder(_))).then(|| Preopen {
+            folder,
+            path,
+            guest: start.clone(),
+            read_only,
+        })
     });
     preopens.insert(0, entered.ok_or_else(|| format!("enter the working directory {start}: it is no folder"))?);
     Ok(())

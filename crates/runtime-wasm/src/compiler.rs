@@ -74,7 +74,12 @@ struct Job {
 }
 
 impl Compiler {
-    pub(crate) fn new(dir: Option<PathBuf>, images: Arc<ImageStore>, engines: Arc<Engines>, options: &WasmOptions) -> Self {
+    pub(crate) fn new(
+        dir: Option<PathBuf>,
+        images: Arc<ImageStore>,
+        engines: Arc<Engines>,
+        options: &WasmOptions,
+    ) -> Self {
         let queue = || Queue::new(options.compile_concurrency);
         Self {
             files: CodeFiles(dir),

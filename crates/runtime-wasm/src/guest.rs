@@ -152,12 +152,7 @@ impl Environment {
     }
 
     /// A store for a new instance, bound to the container's account.
-    pub(crate) fn store(
-        &self,
-        code: &Code,
-        account: &Arc<Account>,
-        shared: &Shared,
-    ) -> wasmtime::Result<Store<Guest>> {
+    pub(crate) fn store(&self, code: &Code, account: &Arc<Account>, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
         let host = &shared.host;
         let uid = self.id.pod.clone();
         let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
@@ -177,7 +172,7 @@ impl Environment {
             platform: Arc::clone(&self.platform),
             surroundings: Arc::clone(&self.surroundings),
             network,
-descriptors: Descriptors::default(),
+            descriptors: Descriptors::default(),
             memory: InstanceMemory::new(Arc::clone(&account.memory)),
             account: Arc::clone(account),
             fuel: 0,

@@ -64,7 +64,7 @@ impl Default for WasmOptions {
             max_instances: 1_000,
             // A compilation uses every core itself; a second one keeps them busy where the first is sequential.
             compile_concurrency: 2,
-quick_start: true,
+            quick_start: true,
             memory_total: 16 << 30,
             registries: Some(Registries::default()),
             builtin_images: None,
@@ -80,7 +80,7 @@ impl fmt::Debug for WasmOptions {
             .field("guest_threads", &self.guest_threads)
             .field("max_instances", &self.max_instances)
             .field("compile_concurrency", &self.compile_concurrency)
-.field("quick_start", &self.quick_start)
+            .field("quick_start", &self.quick_start)
             .field("memory_total", &self.memory_total)
             .field("registries", &self.registries)
             .field("builtin_images", &self.builtin_images.is_some())

@@ -33,7 +33,9 @@ impl Program {
     pub(crate) fn new(flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Arc<Self>, String> {
         let asks = |function| match compiled {
             Compiled::Module(_) => false,
-            Compiled::Component(component) => imports_function(&flavor.engine, component, platform::LIFECYCLE, function),
+            Compiled::Component(component) => {
+                imports_function(&flavor.engine, component, platform::LIFECYCLE, function)
+            }
         };
         let (hears_termination, asks_for_pod) = (asks(platform::TERMINATION), asks("pod"));
         let code = RwLock::new(Arc::new(Code::link(flavor, compiled)?));

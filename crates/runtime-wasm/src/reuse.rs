@@ -322,7 +322,9 @@ impl Body for Taken {
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         // wasmtime ends the body of a dropped instance as if it were complete.
-        if frame.is_none() && matches!(&*self.seat.place.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire)) {
+        if frame.is_none()
+            && matches!(&*self.seat.place.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
+        {
             return Poll::Ready(Some(Err(wasmtime_wasi_http::Error::HttpResponseIncomplete)));
         }
         self.seat.finished |= frame.is_none() || self.body.is_end_stream();

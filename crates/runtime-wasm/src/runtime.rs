@@ -68,7 +68,7 @@ impl WasmRuntime {
         let (state, temporary) = state(options.state_dir.clone())?;
         let images =
             ImageStore::open(options.state_dir.as_ref().map(|dir| dir.join("images")), options.builtin_images.clone())?;
-let images = Arc::new(images);
+        let images = Arc::new(images);
         let compiled = options.state_dir.as_ref().map(|dir| dir.join("compiled"));
         if let Some(dir) = &compiled {
             files::create_private_dir(dir).map_err(Error::io("create", dir))?;

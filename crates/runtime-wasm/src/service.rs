@@ -285,8 +285,8 @@ impl Service {
 
     /// Starts an instance that answers many requests.
     fn start(self: &Arc<Self>, permit: Permit) {
-let code = self.container.program.code();
-let Some(Handler::Wasi3(handler)) = code.handler() else { return self.pool.refuse() };
+        let code = self.container.program.code();
+        let Some(Handler::Wasi3(handler)) = code.handler() else { return self.pool.refuse() };
         let store = match self.container.store(&code, &self.shared) {
             Ok(store) => store,
             Err(error) => {

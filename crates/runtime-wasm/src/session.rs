@@ -28,7 +28,10 @@ const TOOL_BUFFER: usize = 64 << 10;
 /// The most of a probe's output that is told, as the kubelet has it.
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
 /// Programs that people look for first in a container, and that no Wasm container has.
-const ABSENT: [&str; 17] = ["sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du", "curl", "wget", "vi", "less"];
+const ABSENT: [&str; 17] = [
+    "sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du", "curl", "wget",
+    "vi", "less",
+];
 /// The commands that work in every container.
 const OFFER: &str = "For its files use `ls`, `cat FILE` or `kubectl cp`";
 /// What a shell ends with that does not find a program.
@@ -114,7 +117,8 @@ fn exec(
 ) -> Result<Session, OpenError> {
     let code = container.program.code();
     let Some(entry) = code.entry().map_err(OpenError)? else {
-        let why = "the container's program only serves HTTP: it exports no wasi:cli/run that a command could be given to";
+        let why =
+            "the container's program only serves HTTP: it exports no wasi:cli/run that a command could be given to";
         return Err(OpenError(format!("{why}. {OFFER}")));
     };
     let permit = shared.instances.try_acquire();
@@ -139,9 +143,8 @@ fn exec(
             (false, false) => out(&closed()),
         },
     };
-    let store = environment
-        .store(&code, &container.account, shared)
-        .map_err(|error| OpenError(format!("{error:#}")))?;
+    let store =
+        environment.store(&code, &container.account, shared).map_err(|error| OpenError(format!("{error:#}")))?;
     let guest = async move {
         let _permit = permit;
         container::enter(entry, store).await

@@ -79,7 +79,9 @@ fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -
     environment.func_wrap("get-environment", |guest, (): ()| Ok((guest.data().surroundings.env.clone(),)))?;
     environment.func_wrap("get-arguments", |guest, (): ()| Ok((guest.data().surroundings.args.clone(),)))?;
     environment.func_wrap(working_dir, |guest, (): ()| Ok((Some(guest.data().surroundings.working_dir.clone()),)))?;
-    linker.instance(&format!("wasi:cli/exit@{version}"))?.func_wrap("exit", |_, (status,)| exit::without_code(status))?;
+    linker
+        .instance(&format!("wasi:cli/exit@{version}"))?
+        .func_wrap("exit", |_, (status,)| exit::without_code(status))?;
     let mut preopens = linker.instance(&format!("wasi:filesystem/preopens@{version}"))?;
     preopens.func_wrap_async("get-directories", |mut guest, (): ()| {
         Box::new(async move {

@@ -68,7 +68,9 @@ impl Tool {
             Self::Unpack { folder } => unpack(preopens, folder, stdin),
             Self::Test { kind, path } => return i32::from(!test(preopens, *kind, path)),
             Self::Cat(paths) => return look::each("cat", paths, stderr, |path| look::cat(preopens, path, stdout)),
-            Self::List(listing, paths) => return look::each("ls", paths, stderr, |path| listing.list(preopens, path, paths.len() > 1, stdout)),
+            Self::List(listing, paths) => {
+                return look::each("ls", paths, stderr, |path| listing.list(preopens, path, paths.len() > 1, stdout));
+            }
         };
         match result {
             Ok(()) => 0,

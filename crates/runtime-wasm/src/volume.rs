@@ -284,7 +284,8 @@ fn on_disk(found: &fs::Metadata) -> u64 {
 
 /// The innermost folder that holds a guest's path, and the rest of the path.
 pub(crate) fn innermost<'a>(preopens: &'a [Preopen], guest_path: &'a str) -> Option<(&'a Preopen, &'a Path)> {
-    let above = preopens.iter().filter_map(|preopen| Some((preopen, Path::new(guest_path).strip_prefix(&preopen.guest).ok()?)));
+    let above =
+        preopens.iter().filter_map(|preopen| Some((preopen, Path::new(guest_path).strip_prefix(&preopen.guest).ok()?)));
     above.max_by_key(|(preopen, _)| preopen.guest.len())
 }
 

@@ -295,8 +295,8 @@ impl Pods {
                 self.with(&pod, |worker| worker.volume_written(&volume, result, context));
             }
             RuntimeEvent::Compiling { id, message } => {
-self.with(&id.pod, |worker| worker.compiling(&id, message, context));
-}
+                self.with(&id.pod, |worker| worker.compiling(&id, message, context));
+            }
             RuntimeEvent::ContainerCreated { id, result } => {
                 self.with(&id.pod, |worker| worker.created(&id, result, context));
             }

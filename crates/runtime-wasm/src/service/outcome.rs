@@ -32,7 +32,10 @@ impl Outcome {
     }
 
     /// The response for the client. `None`: the handler ended without an answer.
-    pub(super) fn answer(mut self, answer: Option<Result<Response<WasiBody>, impl fmt::Display>>) -> Response<WasiBody> {
+    pub(super) fn answer(
+        mut self,
+        answer: Option<Result<Response<WasiBody>, impl fmt::Display>>,
+    ) -> Response<WasiBody> {
         match answer {
             Some(Ok(response)) => {
                 let length = response.headers().get(http::header::CONTENT_LENGTH);

@@ -10,7 +10,9 @@ use std::pin::pin;
 use std::task::Poll;
 
 use wasmtime::{AsContextMut as _, Caller, Extern, Linker};
-use wasmtime_wasi::p1::types::{Errno, Error, Event, EventFdReadwrite, Eventrwflags, Eventtype, Subscription, SubscriptionU};
+use wasmtime_wasi::p1::types::{
+    Errno, Error, Event, EventFdReadwrite, Eventrwflags, Eventtype, Subscription, SubscriptionU,
+};
 use wasmtime_wasi::p1::wasi_snapshot_preview1::{self as abi, WasiSnapshotPreview1 as _};
 use wiggle::{GuestMemory, GuestPtr, GuestType as _};
 
@@ -53,25 +55,29 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         sock_send(buffers: i32, count: i32, flags: i32, out: i32) => ours.await, theirs;
         sock_shutdown(how: i32) => ours, theirs;
     }
-    linker.func_wrap_async(MODULE, "poll_oneoff", |mut caller, (wanted, events, count, out): (i32, i32, i32, i32)| {
-        Box::new(async move {
-            let export = caller.get_export("memory");
-            let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
-            let read = pointer::<Subscription>(wanted).as_array((count as u32).min(SUBSCRIPTIONS_MAX));
-            let read: Vec<_> = read.iter().map_while(|at| memory.read(at.ok()?).ok()).collect();
-            if read.len() != count as usize || read.iter().all(|wanted| socket_of(wanted).is_none()) {
-                drop(read);
-                return abi::poll_oneoff(&mut guest.wasi, &mut memory, wanted, events, count, out).await;
-            }
-            errno(Box::pin(wait(guest, read)).await.and_then(|happened| {
-                memory.write(pointer(out), happened.len() as u32)?;
-                for (index, event) in (0..).zip(happened) {
-                    memory.write(pointer::<Event>(events).add(index)?, event)?;
+    linker.func_wrap_async(
+        MODULE,
+        "poll_oneoff",
+        |mut caller, (wanted, events, count, out): (i32, i32, i32, i32)| {
+            Box::new(async move {
+                let export = caller.get_export("memory");
+                let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                let read = pointer::<Subscription>(wanted).as_array((count as u32).min(SUBSCRIPTIONS_MAX));
+                let read: Vec<_> = read.iter().map_while(|at| memory.read(at.ok()?).ok()).collect();
+                if read.len() != count as usize || read.iter().all(|wanted| socket_of(wanted).is_none()) {
+                    drop(read);
+                    return abi::poll_oneoff(&mut guest.wasi, &mut memory, wanted, events, count, out).await;
                 }
-                Ok(())
-            }))
-        })
-    })?;
+                errno(Box::pin(wait(guest, read)).await.and_then(|happened| {
+                    memory.write(pointer(out), happened.len() as u32)?;
+                    for (index, event) in (0..).zip(happened) {
+                        memory.write(pointer::<Event>(events).add(index)?, event)?;
+                    }
+                    Ok(())
+                }))
+            })
+        },
+    )?;
     Ok(())
 }
 
@@ -129,7 +135,10 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
 }
 
 /// wasmtime reads subscriptions from a guest's memory only, so it gets a small memory that holds its part of them.
-async fn wait_in_wasmtime(wasi: &mut wasmtime_wasi::p1::WasiP1Ctx, wanted: Vec<Subscription>) -> Result<Vec<Event>, Error> {
+async fn wait_in_wasmtime(
+    wasi: &mut wasmtime_wasi::p1::WasiP1Ctx,
+    wanted: Vec<Subscription>,
+) -> Result<Vec<Event>, Error> {
     if wanted.is_empty() {
         return std::future::pending().await;
     }

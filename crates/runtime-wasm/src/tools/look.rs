@@ -38,7 +38,12 @@ pub(super) fn ls(arguments: &[String]) -> Result<Tool, String> {
 }
 
 /// Visits each path and reports each failure; the exit code.
-pub(super) fn each(tool: &str, paths: &[String], stderr: &mut dyn Write, mut visit: impl FnMut(&str) -> io::Result<()>) -> i32 {
+pub(super) fn each(
+    tool: &str,
+    paths: &[String],
+    stderr: &mut dyn Write,
+    mut visit: impl FnMut(&str) -> io::Result<()>,
+) -> i32 {
     let mut code = 0;
     for path in paths {
         if let Err(error) = visit(path) {

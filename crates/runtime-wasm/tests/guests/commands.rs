@@ -64,7 +64,8 @@ fn an_exit_status_from_126_on_is_the_programs_own() {
 
 #[test]
 fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for() {
-    let exit = World::new().run(r#"(module (memory 257) (func (export "_start")))"#, |spec| spec.limits.memory = Some(16 << 20));
+    let exit = World::new()
+        .run(r#"(module (memory 257) (func (export "_start")))"#, |spec| spec.limits.memory = Some(16 << 20));
     assert_eq!(exit.reason.as_deref(), Some("OOMKilled"));
     assert!(exit.message.unwrap().ends_with("asks for 16.1 MiB at its start"));
 }
@@ -73,7 +74,8 @@ fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for
 #[test]
 fn a_large_image_says_that_it_compiles_and_its_quick_code_can_be_stopped() {
     let world = World::new();
-    let spins = says("spins", 1, 0).replace("(call $exit (i32.const 0))", &format!("(loop (br 0)) return {}", filler()));
+    let spins =
+        says("spins", 1, 0).replace("(call $exit (i32.const 0))", &format!("(loop (br 0)) return {}", filler()));
     let id = world.launch(&spins, |_| {});
     let message = world.host.wait("Compiling", |event| match event {
         RuntimeEvent::Compiling { message, .. } => Some(message.clone()),

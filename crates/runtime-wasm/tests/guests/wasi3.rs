@@ -6,7 +6,8 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use coracle_node::runtime::{
-    ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction, ProbeResult, RuntimeCommand, Terminal,
+    ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction, ProbeResult,
+    RuntimeCommand, Terminal,
 };
 use coracle_runtime_wasm::WasmOptions;
 

@@ -60,7 +60,10 @@ fn listen(net: &GuestNetwork, port: u16) -> Result<Socket, Fault> {
 }
 
 /// Waits for an operation, or fails with `EAGAIN` on a socket that does not block.
-async fn attempt<T>(flags: Fdflags, mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<T, Fault>>) -> Result<T, Errno> {
+async fn attempt<T>(
+    flags: Fdflags,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<T, Fault>>,
+) -> Result<T, Errno> {
     poll_fn(|cx| match poll(cx) {
         Poll::Pending if flags.contains(Fdflags::NONBLOCK) => Poll::Ready(Err(Errno::Again)),
         polled => polled.map_err(errno_of),
@@ -88,7 +91,13 @@ impl Descriptors {
     }
 
     /// Ready when a read or a write would not block. That call then reports a broken connection.
-    pub(super) fn poll_ready(&mut self, net: &GuestNetwork, fd: u32, kind: Eventtype, cx: &mut Context<'_>) -> Poll<Errno> {
+    pub(super) fn poll_ready(
+        &mut self,
+        net: &GuestNetwork,
+        fd: u32,
+        kind: Eventtype,
+        cx: &mut Context<'_>,
+    ) -> Poll<Errno> {
         let ready = match (self.socket(net, fd).map(|socket| &mut socket.role), kind) {
             (Err(errno), _) => return Poll::Ready(errno),
             (Ok(Role::Listener(queue)), Eventtype::FdRead) => queue.poll_arrived(cx),
@@ -206,7 +215,14 @@ impl Call<'_> {
     }
 
     /// `MSG_PEEK` and `MSG_WAITALL` fail with `ENOTSUP`.
-    pub(super) async fn sock_recv(&mut self, list: i32, count: i32, flags: i32, out: i32, out_flags: i32) -> Result<(), Error> {
+    pub(super) async fn sock_recv(
+        &mut self,
+        list: i32,
+        count: i32,
+        flags: i32,
+        out: i32,
+        out_flags: i32,
+    ) -> Result<(), Error> {
         if flags != 0 {
             return Err(Errno::Notsup.into());
         }
