@@ -10,6 +10,7 @@ pub mod definitions;
 pub mod deletions;
 pub mod deployment;
 pub mod jobs;
+pub mod languages;
 pub mod lists;
 pub mod members;
 pub mod network;
