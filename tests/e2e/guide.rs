@@ -96,7 +96,7 @@ fn columns_are_those_of_kubernetes(cluster: &User) {
         "nodes",
         expect![[r"
             NAME  STATUS  ROLES  AGE  VERSION
-            NODE  Ready  <none>  AGE  v1.36.0+coracle.0.1.0
+            NODE  Ready  control-plane  AGE  v1.36.0+coracle.0.1.0
         "]],
     );
 }

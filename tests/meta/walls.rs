@@ -17,6 +17,7 @@ const PURE: &[&str] = &[
     "coracle-scheduler",
     "coracle-sim",
     "coracle-store",
+    "coracle-why",
 ];
 
 /// What each crate may use of this workspace outside its tests.
@@ -38,6 +39,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "runtime-wasm",
             "scheduler",
             "store",
+            "why",
         ],
     ),
     ("coracle-api", &["base"]),
@@ -74,6 +76,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("coracle-store", &["api", "base", "raft"]),
+    ("coracle-why", &["api", "base", "store"]),
 ];
 
 /// The members that are programs and tests: they may use anything.

@@ -25,6 +25,7 @@ use stall::{Movement, Moving};
 mod admin;
 mod audited;
 pub(crate) mod body;
+mod explain;
 pub(crate) mod fair;
 pub(crate) mod listen;
 mod stall;
@@ -151,6 +152,9 @@ async fn answer(
     let counted = parts.extensions.get::<Outside>().is_some() && !is_always_answered(&path);
     let mut turn = if counted { Some(process.access.requests.take(&user.name).await?) } else { None };
     let client = user.name.clone();
+    if explain::PATHS.contains(&path.as_str()) {
+        return Box::pin(explain::serve(process, parts, &path, &user)).await;
+    }
     if path == "/metrics" || path.starts_with("/coracle/") {
         return admin::serve(process, parts, &path, &user, body).await;
     }

@@ -45,6 +45,7 @@
 )]
 #![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only an Engine is waited for"))]
 
+mod attendance;
 mod audit;
 mod auth;
 mod backup;
@@ -113,3 +114,6 @@ pub use coracle_apiserver::WebhookScript;
 
 /// The vocabulary of requests and objects, for programs that talk to the cluster without a client library.
 pub use coracle_api as api;
+
+/// The answers of `/coracle/v1/why` and `/coracle/v1/status`.
+pub use coracle_why as why;

@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::attendance::Origin;
 use crate::audit::AuditLog;
 use crate::auth::Authenticator;
 use crate::brain::{self, Brain, Disk, Message, Waits};
@@ -232,6 +233,12 @@ impl Member {
                 shutdown: shutdown.clone(),
             }),
             clock: site.clock,
+            origin: Origin {
+                id,
+                started: site.clock.now().wall,
+                data_dir: site.settings.data_dir.as_ref().and_then(|directory| std::path::absolute(directory).ok()),
+                certificate: OnceLock::new(),
+            },
             options: Arc::clone(&options),
             access: Access {
                 authenticator,
@@ -303,6 +310,7 @@ impl Member {
     pub(crate) fn serve(&mut self, site: &Site, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
         let process = Arc::clone(&self.process);
         let presence = Presence::new(site, self.id, address, process.options.service_network)?;
+        let _ = process.origin.certificate.set(Arc::clone(&presence.certificate));
         let doors = Doors { api: presence.certificate.config()?, network: site.peers.network().cloned() };
         if let Some(network) = &doors.network {
             network.serve(&process);

@@ -22,6 +22,7 @@ use coracle_raft::{MemberId, Membership, SnapshotMark, Status};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::brain::Message;
 
@@ -34,6 +35,8 @@ const STATUS_WAIT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     inputs: RwLock<BTreeMap<MemberId, mpsc::Sender<Message>>>,
+    /// When each member of this process last stopped.
+    left: RwLock<BTreeMap<MemberId, Instant>>,
     network: OnceLock<Arc<Network>>,
 }
 
@@ -65,6 +68,7 @@ impl Peers {
     pub(crate) fn leave(&self, id: MemberId) {
         let mut inputs = self.inputs.write().expect("nothing panics while it holds the lock");
         inputs.remove(&id);
+        self.left.write().expect("nothing panics while it holds the lock").insert(id, Instant::now());
         for others in inputs.values() {
             // Who has no room for it finds out by silence.
             let _ = others.try_send(Message::Gone(id));
@@ -136,6 +140,17 @@ impl Peers {
     /// Whether a node is on another machine that does not answer at the moment.
     pub(crate) fn is_silent(&self, node: &str) -> bool {
         self.elsewhere(node).is_some_and(|(network, member)| network.is_silent(member))
+    }
+
+    /// Whether a member is known not to answer.
+    pub(crate) fn is_away(&self, id: MemberId) -> bool {
+        self.network.get().map_or_else(|| self.inputs_of(id, id).is_none(), |network| network.is_silent(id))
+    }
+
+    /// When this process last lost a member.
+    pub(crate) fn lost_at(&self, id: MemberId) -> Option<Instant> {
+        let left = self.left.read().expect("nothing panics while it holds the lock").get(&id).copied();
+        left.or_else(|| self.network.get()?.lost_at(id))
     }
 
     fn inputs_of(&self, from: MemberId, to: MemberId) -> Option<mpsc::Sender<Message>> {

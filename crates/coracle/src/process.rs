@@ -19,6 +19,7 @@ use coracle_store::{Applied, Refused, Transaction, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::attendance::Origin;
 use crate::audit::AuditLog;
 use crate::auth::Authenticator;
 use crate::brain::{Message, Settled};
@@ -111,6 +112,7 @@ pub(crate) struct Program {
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) clock: Clock,
+    pub(crate) origin: Origin,
     pub(crate) rng: Arc<Mutex<Rng>>,
     pub(crate) options: Arc<ServerOptions>,
     pub(crate) access: Access,

@@ -78,6 +78,17 @@ impl Quorum {
         self.cut_off.borrow().clone()
     }
 
+    /// The newest state that this member has, with or without a leader.
+    pub(crate) fn last(&self) -> View {
+        self.last.borrow().clone()
+    }
+
+    /// The leader that this member knows of, and the voters.
+    pub(crate) fn leader_and_voters(&self) -> (Option<MemberId>, Vec<MemberId>) {
+        let group = self.group.borrow();
+        (group.leader, group.voters.clone())
+    }
+
     /// Waits until this member reaches no majority, and says so.
     pub(crate) async fn lost(&self) -> String {
         let mut cut_off = self.cut_off.subscribe();
@@ -169,7 +180,7 @@ impl Process {
             return None;
         }
         let why = self.standing.quorum.why()?;
-        let view = self.standing.quorum.last.borrow().clone();
+        let view = self.standing.quorum.last();
         let mut machine = self.machine(request.clone()).with_warning(format!("this is the last known state: {why}"));
         match machine.advance(&view, self.now(), Resume::Start) {
             Next::Respond(response) => Some(Answer::Response(response)),

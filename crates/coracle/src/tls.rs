@@ -121,6 +121,11 @@ impl Authority {
         Ok(Arc::new(roots))
     }
 
+    /// When its certificate ends.
+    pub(crate) fn expires(&self) -> Option<Timestamp> {
+        end_of(&CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok()?)
+    }
+
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Error> {
         let key = KeyPair::from_pem(&self.key).map_err(Error::certificate)?;
         Issuer::from_ca_cert_pem(&self.certificate, key).map_err(Error::certificate)
@@ -139,6 +144,11 @@ impl ServerCertificate {
     pub(crate) fn new(authority: Authority, addresses: &[IpAddr]) -> Result<Arc<Self>, Error> {
         let shown = RwLock::new(Arc::new(server_certificate(&authority, addresses)?));
         Ok(Arc::new(Self { authority, shown }))
+    }
+
+    /// When the present one ends.
+    pub(crate) fn expires(&self) -> Option<Timestamp> {
+        end_of(self.shown.read().expect(UNBROKEN).cert.first()?)
     }
 
     /// Shows a new one from now on.
@@ -168,6 +178,11 @@ impl ResolvesServerCert for ServerCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.shown.read().expect(UNBROKEN)))
     }
+}
+
+fn end_of(der: &[u8]) -> Option<Timestamp> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    Some(Timestamp::from_secs(certificate.validity().not_after.timestamp()))
 }
 
 fn server_certificate(authority: &Authority, addresses: &[IpAddr]) -> Result<CertifiedKey, Error> {

@@ -96,8 +96,8 @@ struct Stop {
 enum StopStep {
     /// The `preStop` hook: an answer that is waited for, or a sleep until a time.
     Hook { id: Option<ProbeId>, until: Option<Instant> },
-    /// It was asked to end.
-    Asked,
+    /// It was asked to end; `warn`: when an Event says that it still runs, unless one has.
+    Asked { warn: Option<Instant> },
     /// It was killed.
     Killed,
 }
@@ -268,8 +268,7 @@ impl Container {
             _ => None,
         };
         let stop = self.stop.as_ref().and_then(|stop| match stop.step {
-            StopStep::Hook { until, .. } => Some(until.map_or(stop.deadline, |until| until.min(stop.deadline))),
-            StopStep::Asked => Some(stop.deadline),
+            StopStep::Hook { until, .. } | StopStep::Asked { warn: until } => Some(until.map_or(stop.deadline, |until| until.min(stop.deadline))),
             StopStep::Killed => None,
         });
         let hook = self.post_start.and_then(|hook| hook.until);

@@ -39,4 +39,6 @@ pub(crate) const RUN_CONTAINER_ERROR: &str = "RunContainerError";
 pub(crate) const START_ERROR: &str = "StartError";
 pub(crate) const STARTED: &str = "Started";
 pub(crate) const STARTING: &str = "Starting";
+/// Coracle's own: a kubelet waits out a grace period in silence.
+pub(crate) const STILL_RUNNING: &str = "StillRunning";
 pub(crate) const UNHEALTHY: &str = "Unhealthy";

@@ -17,6 +17,7 @@ use http::{HeaderValue, Method, Response};
 use serde_json::{Value, json};
 
 use super::{body, method, passed_headers, query, read_body, upload};
+use crate::attendance::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use crate::brain::Message;
 use crate::join::{self, CA_PATH, JOIN_PATH};
 use crate::process::{Order, Process};
@@ -172,15 +173,7 @@ pub(super) async fn let_in(process: &Process, parts: &Parts, body: Body) -> Resu
 async fn members(process: &Process) -> Value {
     let view = process.view();
     let cluster = ClusterRecord::of(&view);
-    let mut records = MemberRecord::all(&view);
-    if records.is_empty()
-        && let Some(network) = process.peers.network()
-    {
-        // After a start the view is empty until a leader is there, and the list is wanted most while none is.
-        records = network.roster.records();
-    }
-    let records = records.into_iter().filter(stays);
-    let members = records.map(|record| {
+    let members = process.member_records().into_iter().map(|record| {
         let level = cluster.levels.get(&record.id).copied();
         member(process, record, level)
     });
@@ -223,10 +216,7 @@ async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result
         let transaction = record.update(&view).ok_or_else(gone)?;
         if process.propose(transaction).await?.is_ok() {
             tracing::info!(member = record.id.0, ?wants, "a member is to be something else");
-            if wants == Wants::Removed {
-                forget_node(process, &record.name).await?;
-            }
-            return Ok(());
+            return follow_with_node(process, &record).await;
         }
     }
     Err(Status::failure(409, Some(Reason::Conflict), "the member is changed by others at the same time; try again"))
@@ -274,10 +264,15 @@ fn stays(record: &MemberRecord) -> bool {
     record.wants != Wants::Removed
 }
 
-/// Who is removed has no node any more: its pods are replaced.
-async fn forget_node(process: &Process, name: &str) -> Result<(), Status> {
-    let user = UserInfo::admin("system:coracle:members");
-    let request = Request::new(coracle_api::Method::Delete, format!("/api/v1/nodes/{name}"), user);
+/// Deletes the node of a removed member, so that its pods are replaced. The node of a promoted member gets its new role.
+async fn follow_with_node(process: &Process, member: &MemberRecord) -> Result<(), Status> {
+    let (user, path) = (UserInfo::admin("system:coracle:members"), format!("/api/v1/nodes/{}", member.name));
+    let request = if stays(member) {
+        let patch = json!({"metadata": {"labels": {CONTROL_PLANE_ROLE: "", WORKER_ROLE: null}}});
+        Request::new(coracle_api::Method::Patch, path, user).content_type("application/merge-patch+json").json(patch)
+    } else {
+        Request::new(coracle_api::Method::Delete, path, user)
+    };
     match process.respond(request).await.failure() {
         Some(status) if status.code != 404 => Err(status),
         _ => Ok(()),

@@ -120,6 +120,8 @@ struct Link {
 
 #[derive(Debug, Default)]
 struct LinkState {
+    /// When the last connection ended.
+    lost: Mutex<Option<tokio::time::Instant>>,
     up: AtomicBool,
     /// It may be reached at another address now.
     again: Notify,
@@ -207,6 +209,11 @@ impl Network {
     pub(super) fn is_silent(&self, member: MemberId) -> bool {
         let links = self.links.lock().expect(UNBROKEN);
         links.get(&member).is_some_and(|link| !link.state.up.load(Ordering::Acquire))
+    }
+
+    /// When the last connection to a member ended.
+    pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
+        *self.links.lock().expect(UNBROKEN).get(&member)?.state.lost.lock().expect(UNBROKEN)
     }
 
     /// Whether a connection to a member is there.
@@ -316,6 +323,7 @@ impl Network {
                         () = self.roster.until(|roster| roster.is_removed(to)) => no_member(),
                         () = self.shutdown.cancelled() => return,
                     };
+                    *state.lost.lock().expect(UNBROKEN) = Some(tokio::time::Instant::now());
                     state.up.store(false, Ordering::Release);
                     tracing::info!(?to, why = %ended, "the connection to another member is lost");
                     self.tell(Message::Unreachable(to)).await;

@@ -53,6 +53,7 @@ pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSen
     let range = super::docker::free_range(site, process, &config).await;
     #[cfg(not(feature = "docker"))]
     let range = None;
+    config.labels.insert(process.node_role().into(), String::new());
     register(process, &mut config, range).await?;
     let host = Arc::new(Host {
         node: config.name.clone(),

@@ -13,3 +13,5 @@ mod support;
 #[cfg(all(feature = "wasm", target_os = "linux"))]
 mod threads;
 mod virtual_time;
+#[cfg(all(feature = "client", feature = "wasm"))]
+mod why;

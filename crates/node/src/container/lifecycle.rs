@@ -16,6 +16,9 @@ const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 /// How long a `postStart` hook over HTTP may take; Kubernetes names no limit, but a hook without one would never be reported.
 const POST_START_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// How long a container may run after its stop signal before an Event explains the wait.
+const SLOW_STOP: Duration = Duration::from_secs(5);
+
 /// What a hook does.
 enum Hook {
     Run(ProbeAction),
@@ -284,7 +287,7 @@ impl Container {
         if had_hook {
             stop.deadline = stop.deadline.max(now + LEAST_GRACE_AFTER_HOOK);
         }
-        stop.step = StopStep::Asked;
+        stop.step = StopStep::Asked { warn: Some(now + SLOW_STOP) };
         if stop.deadline > now {
             context.command(RuntimeCommand::StopContainer(id));
         } else {
@@ -302,14 +305,23 @@ impl Container {
                     self.ask_to_end(pod, context);
                 }
             }
-            StopStep::Asked if stop.deadline <= now => {
+            StopStep::Asked { .. } if stop.deadline <= now => {
                 let Some(id) = self.id(pod) else { return };
                 if let Some(stop) = &mut self.stop {
                     stop.step = StopStep::Killed;
                 }
                 context.command(RuntimeCommand::KillContainer(id));
             }
-            StopStep::Asked | StopStep::Killed => {}
+            StopStep::Asked { warn: Some(warn) } if warn <= now => {
+                self.stop = Some(Stop { step: StopStep::Asked { warn: None }, ..stop });
+                let signal = super::spec_value(pod, self.role, self.name())["lifecycle"]["stopSignal"].as_str();
+                let message = format!(
+                    "Container {} still runs {}s after {}; the node kills it when its grace period ends, in {:.0}s",
+                    self.name(), SLOW_STOP.as_secs(), signal.unwrap_or("SIGTERM"), stop.deadline.saturating_since(now).as_secs_f64()
+                );
+                self.event(pod, context, EventType::Warning, reasons::STILL_RUNNING, message);
+            }
+            StopStep::Asked { .. } | StopStep::Killed => {}
         }
     }
 

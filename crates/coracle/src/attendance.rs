@@ -1,0 +1,115 @@
+//! The facts about members and this machine that no object holds. `coracle-why` puts them into words.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use coracle_base::Timestamp;
+use coracle_engine::{MemberRecord, Wants};
+use coracle_raft::MemberId;
+use coracle_why::{Certificate, Machine, Member, Members, Role};
+
+use crate::Cluster;
+use crate::process::Process;
+use crate::tls::ServerCertificate;
+
+/// The labels behind the column ROLES of `kubectl get nodes`: of a member that may vote, and of one that joined as a worker.
+pub(crate) const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
+pub(crate) const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
+
+/// The facts of a member's own start.
+#[derive(Debug)]
+pub(crate) struct Origin {
+    pub(crate) id: MemberId,
+    pub(crate) started: Timestamp,
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Set once the member listens.
+    pub(crate) certificate: OnceLock<Arc<ServerCertificate>>,
+}
+
+impl Cluster {
+    /// The members as this process sees them. The call sends nothing.
+    ///
+    /// A follower keeps no connection to a worker, and counts it as present.
+    pub fn attendance(&self) -> Members {
+        self.process().attendance()
+    }
+}
+
+impl Process {
+    /// The members that are not removed.
+    pub(crate) fn member_records(&self) -> Vec<MemberRecord> {
+        let mut records = MemberRecord::all(&self.view());
+        if records.is_empty() && let Some(network) = self.peers.network() {
+            // After a start the view is empty until a leader is there, and the list is wanted most while none is.
+            records = network.roster.records();
+        }
+        records.retain(|record| record.wants != Wants::Removed);
+        records
+    }
+
+    /// The label of the role of this member's node.
+    pub(crate) fn node_role(&self) -> &'static str {
+        let is_worker = self.member_records().iter().any(|record| record.id == self.origin.id && record.wants == Wants::Worker);
+        if is_worker { WORKER_ROLE } else { CONTROL_PLANE_ROLE }
+    }
+
+    /// The members, by the state of this member's connections.
+    pub(crate) fn attendance(&self) -> Members {
+        let (own, (leader, voters)) = (self.origin.id, self.standing.quorum.leader_and_voters());
+        let mut records = self.member_records();
+        if records.is_empty() {
+            // A cluster that cannot grow keeps no list.
+            let addresses = Some(self.options.advertise.clone()).filter(|address| !address.is_empty()).into_iter().collect();
+            records.push(MemberRecord { name: self.data_plane.node.clone(), addresses, ..MemberRecord::voter(own) });
+        }
+        let member = |MemberRecord { id, name, addresses, .. }| {
+            let votes = voters.contains(&id);
+            let role = match votes {
+                _ if self.peers.is_away(id) => Role::Away,
+                _ if leader == Some(id) => Role::Leader,
+                true => Role::Follower,
+                false => Role::Learner,
+            };
+            let lost = self.peers.lost_at(id).filter(|_| role == Role::Away);
+            let away_since = lost.map(|lost| (self.now().wall - lost.elapsed()).rfc3339());
+            Member { id: id.0, name, role, votes, address: addresses.into_iter().next(), version: None, away_since }
+        };
+        Members::new(own.0, records.into_iter().map(member).collect())
+    }
+
+    /// The members, after a question to each. A member that has just fallen silent delays the answer by two seconds.
+    pub(crate) async fn roll_call(&self) -> Members {
+        let Members { own, items, .. } = self.attendance();
+        let asked = items.into_iter().map(|member| async move {
+            match self.peers.report(MemberId(member.id)).await {
+                Some(report) => Member { version: Some(report.version), ..member },
+                None if member.id == own => member,
+                None => Member { role: Role::Away, ..member },
+            }
+        });
+        Members::new(own, futures_util::future::join_all(asked).await)
+    }
+
+    /// The disk and the certificates of this member.
+    pub(crate) fn machine_facts(&self) -> Machine {
+        let Origin { started, data_dir, certificate, .. } = &self.origin;
+        let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
+        let ends = [("authority", self.access.authority.expires()), ("server", certificate.get().and_then(|own| own.expires()))];
+        let certificates = ends.into_iter().filter_map(|(name, end)| Some(Certificate { name: name.into(), expires: end?.rfc3339() }));
+        let data_dir = data_dir.as_ref().map(|directory| directory.display().to_string());
+        Machine { started: started.rfc3339(), data_dir, disk_free_bytes, disk_bytes, certificates: certificates.collect() }
+    }
+}
+
+/// The free bytes and all bytes of the file system that a folder is on.
+#[cfg(all(feature = "wasm", unix))]
+pub(crate) fn disk_space(folder: &Path) -> Option<(u64, u64)> {
+    let found = rustix::fs::statvfs(folder).ok()?;
+    Some((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
+}
+
+/// This build cannot ask the system.
+#[cfg(not(all(feature = "wasm", unix)))]
+pub(crate) fn disk_space(_folder: &Path) -> Option<(u64, u64)> {
+    None
+}

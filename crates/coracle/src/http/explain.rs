@@ -1,0 +1,155 @@
+//! `/coracle/v1/why` and `/coracle/v1/status`, for every authenticated user.
+//!
+//! The answers hold only facts that the caller could read with other requests: the authorizer decides about each object, list and log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use coracle_api::name::path_segment_name;
+use coracle_api::resources::kind_of;
+use coracle_api::{Method, ObjectKey, Registry, Request, Status, UserInfo};
+use coracle_apiserver::rbac::check_request;
+use coracle_store::View;
+use coracle_why::{Explanation, KINDS, Log, Members, Overview, Sight};
+use http::Response;
+use http::request::Parts;
+use serde_json::json;
+use tokio::time::timeout;
+use tower::ServiceExt as _;
+
+use super::{Trusted, body, method, passed_headers, query, router};
+use crate::process::Process;
+
+const WHY: &str = "/coracle/v1/why";
+/// The paths of this module.
+pub(super) const PATHS: [&str; 2] = [WHY, "/coracle/v1/status"];
+/// The permission for this path covers the facts about members and machines.
+const MEMBERS: &str = "/coracle/v1/members";
+/// How long the leader or a node may take. An explanation is needed most when they do not answer.
+const WAIT: Duration = Duration::from_secs(2);
+/// How much of the end of a log is read.
+const LOG_LINES: usize = 15;
+const LOG_BYTES_MAX: usize = 256 << 10;
+
+pub(super) async fn serve(process: &Arc<Process>, parts: &Parts, path: &str, user: &UserInfo) -> Result<Response<Body>, Status> {
+    let mut request = Request::new(method(&parts.method)?, path, user.clone());
+    request.headers = passed_headers(&parts.headers);
+    request.query = query(parts.uri.query().unwrap_or_default());
+    if user.name == UserInfo::anonymous().name {
+        check_request(&process.options, &process.view(), &request)?;
+    }
+    if request.method != Method::Get {
+        return Err(Status::method_not_allowed());
+    }
+    let is_current = matches!(timeout(WAIT, process.read()).await, Ok(Ok(())));
+    let view = if is_current { process.view() } else { process.standing.quorum.last() };
+    let stale = (!is_current).then(|| "the newest state: no leader answers, so this is the last known one".to_owned());
+    let caller = Caller { process, view, request };
+    let answer = if path == WHY {
+        let mut explanation = caller.why().await?;
+        explanation.unread.extend(stale);
+        json!(explanation)
+    } else {
+        let mut overview = caller.status().await;
+        overview.unread.extend(stale);
+        json!(overview)
+    };
+    Ok(body::plain(coracle_api::Response::json(200, answer.to_string())))
+}
+
+struct Caller<'a> {
+    process: &'a Arc<Process>,
+    view: View,
+    request: Request,
+}
+
+impl Caller<'_> {
+    /// Whether the caller may get a path. The headers carry an impersonation.
+    fn check(&self, path: &str) -> Result<(), Status> {
+        let request = Request::new(Method::Get, path, self.request.user.clone());
+        check_request(&self.process.options, &self.view, &Request { headers: self.request.headers.clone(), ..request })
+    }
+
+    fn look<T>(&self, members: Option<&Members>, logs: &[Log], look: impl FnOnce(&Sight<'_>) -> T) -> T {
+        let may = |key: &ObjectKey| path_of(key).is_some_and(|path| self.check(&path).is_ok());
+        look(&Sight::new(&self.view, self.process.now().wall, &may, members, logs))
+    }
+
+    async fn status(&self) -> Overview {
+        let members = if self.check(MEMBERS).is_ok() { Some(self.process.roll_call().await) } else { None };
+        let machine = members.is_some().then(|| self.process.machine_facts());
+        let namespace = self.request.param("namespace").unwrap_or_default();
+        self.look(members.as_ref(), &[], |sight| coracle_why::overview(sight, namespace, machine))
+    }
+
+    fn subject(&self) -> Result<ObjectKey, Status> {
+        let param = |name| self.request.param(name).filter(|value| !value.is_empty());
+        let (registry, kind) = (Registry::builtin(), param("kind").unwrap_or_default());
+        let resource = registry.by_name(kind).filter(|resource| KINDS.contains(&&*resource.gvk.kind));
+        let resource = resource.ok_or_else(|| Status::bad_request(format!("the kind {kind:?} has no explanation; these have one: {}", KINDS.join(", "))))?;
+        let namespace = if resource.namespaced { param("namespace").unwrap_or("default") } else { "" };
+        let invalid = || Status::bad_request("the object needs a valid name and namespace");
+        let key = ObjectKey::new(resource.group_resource.clone(), namespace, param("name").ok_or_else(invalid)?);
+        self.check(&path_of(&key).ok_or_else(invalid)?)?;
+        Ok(key)
+    }
+
+    async fn why(&self) -> Result<Explanation, Status> {
+        let key = self.subject()?;
+        let members = self.check(MEMBERS).is_ok().then(|| self.process.attendance());
+        let explain = |logs: &[Log]| self.look(members.as_ref(), logs, |sight| coracle_why::explain(sight, &key));
+        let draft = explain(&[])?;
+        if draft.wanted.is_empty() {
+            return Ok(draft);
+        }
+        let (mut logs, mut unread) = (Vec::new(), None);
+        let reading: Vec<_> = draft.wanted.iter().map(|log| timeout(WAIT, self.lines(&key.namespace, log))).collect();
+        let read = futures_util::future::join_all(reading).await;
+        for (log, lines) in draft.wanted.into_iter().zip(read) {
+            match lines.unwrap_or(Err(NO_ANSWER)) {
+                Ok(lines) => logs.push(Log { lines, ..log }),
+                Err(why) => unread = Some(format!("logs of pod/{}: {why}", log.pod)),
+            }
+        }
+        let mut explanation = explain(&logs)?;
+        explanation.unread.extend(unread);
+        Ok(explanation)
+    }
+
+    /// Reads a log by a request of the caller's own, which the member authorizes, audits and passes on to the pod's machine.
+    async fn lines(&self, namespace: &str, log: &Log) -> Result<Vec<String>, &'static str> {
+        let Log { pod, container, parameter, .. } = log;
+        let query = format!("container={container}&instance={parameter}&tailLines={LOG_LINES}&limitBytes={LOG_BYTES_MAX}");
+        let mut request = http::Request::get(format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"));
+        for (name, value) in &self.request.headers {
+            request = request.header(name, value);
+        }
+        let request = request.extension(Trusted(self.request.user.clone())).body(Body::empty());
+        let Ok(response) = router(Arc::clone(self.process)).oneshot(request.map_err(|_| "invalid name")?).await;
+        match response.status().as_u16() {
+            200 => {
+                let bytes = axum::body::to_bytes(response.into_body(), LOG_BYTES_MAX).await.map_err(|_| NO_ANSWER)?;
+                Ok(String::from_utf8_lossy(&bytes).lines().take(LOG_LINES).map(str::to_owned).collect())
+            }
+            // The node keeps no log of this instance.
+            400 => Ok(Vec::new()),
+            403 => Err("forbidden"),
+            _ => Err(NO_ANSWER),
+        }
+    }
+}
+
+const NO_ANSWER: &str = "the node does not answer";
+
+/// The path of an object or a list. `None`: a name would lead the authorizer to another path than the key's.
+fn path_of(key: &ObjectKey) -> Option<String> {
+    if [&key.namespace, &key.name].iter().any(|part| !part.is_empty() && !path_segment_name(part).is_empty()) {
+        return None;
+    }
+    let root = if key.resource.group.is_empty() { "/api" } else { "/apis" };
+    let scope = if key.namespace.is_empty() { "" } else { "namespaces" };
+    let version = kind_of(&key.resource)?.api_version();
+    let parts: [&str; 6] = [root, &version, scope, &key.namespace, &key.resource.resource, &key.name];
+    Some(parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/"))
+}

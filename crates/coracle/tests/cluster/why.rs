@@ -1,0 +1,255 @@
+//! Planted failures in whole clusters under virtual time. The first sentence of each explanation must name the cause.
+
+use std::time::Duration;
+
+use coracle::why::{Explanation, Overview, Role, Verdict};
+use coracle::{Cluster, ClusterBuilder, ClusterClock, Script};
+use serde::de::DeserializeOwned;
+
+/// Prints an error and exits with 1.
+const REFUSED: &[u8] = br#"(module
+    (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
+    (memory (export "memory") 1)
+    (data (i32.const 0) "\08\00\00\00\1a\00\00\00Error: wrong password\nbye\n")
+    (func (export "_start") (drop (call $write (i32.const 2) (i32.const 0) (i32.const 1) (i32.const 64))) (call $exit (i32.const 1))))"#;
+const SILENT: &[u8] = br#"(module (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
+    (memory (export "memory") 1) (func (export "_start") (call $exit (i32.const 3))))"#;
+const GREEDY: &[u8] = br#"(module (memory 1) (func (export "_start") (drop (memory.grow (i32.const 1000)))))"#;
+/// Sleeps for three days and listens nowhere.
+const IDLE: &[u8] = br#"(module
+    (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
+    (memory (export "memory") 1) (data (i32.const 16) "\01") (data (i32.const 30) "\01")
+    (func (export "_start") (drop (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)))))"#;
+
+fn builder() -> ClusterBuilder {
+    Cluster::builder().clock(ClusterClock::Virtual).seed(7)
+}
+
+fn with_guests() -> ClusterBuilder {
+    builder().nodes(1).image("refused:1", REFUSED).image("silent:1", SILENT).image("greedy:1", GREEDY).image("idle:1", IDLE)
+}
+
+fn spec(container: &str, more: &str) -> String {
+    format!("{{containers: [{{name: c, {container}}}], {more}}}")
+}
+
+fn object(kind: &str, rest: &str) -> String {
+    let (version, kind) = kind.rsplit_once('/').unwrap_or(("v1", kind));
+    format!("---\n{{apiVersion: {version}, kind: {kind}, metadata: {{name: web}}, {rest}}}\n")
+}
+
+fn pod(container: &str, more: &str) -> String {
+    object("Pod", &format!("spec: {}", spec(container, more)))
+}
+
+fn workload(kind: &str, pod: &str, more: &str) -> String {
+    let template = format!("{{metadata: {{labels: {{app: web}}}}, spec: {pod}}}");
+    object(&format!("apps/v1/{kind}"), &format!("spec: {{selector: {{matchLabels: {{app: web}}}}, template: {template}, {more}}}"))
+}
+
+/// Applies a manifest and lets twenty virtual seconds pass.
+async fn plant(cluster: &Cluster, manifest: &str) {
+    cluster.apply(manifest).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(20)).await;
+}
+
+async fn ask<T: DeserializeOwned>(cluster: &Cluster, user: Option<&str>, path: &str) -> Result<T, u16> {
+    let request = http::Request::get(format!("/coracle/v1/{path}"));
+    let request = user.into_iter().fold(request, |request, user| request.header("impersonate-user", user));
+    cluster.client().request(request.body(Vec::new()).unwrap()).await.map_err(|error| match error {
+        kube::Error::Api(status) => status.code,
+        other => panic!("{other}"),
+    })
+}
+
+async fn why(cluster: &Cluster, kind: &str) -> Explanation {
+    ask(cluster, None, &format!("why?kind={kind}&name=web")).await.unwrap()
+}
+
+async fn why_pod(container: &str, more: &str) -> Explanation {
+    let cluster = with_guests().start().await.unwrap();
+    plant(&cluster, &(object("Secret", "stringData: {user: me}") + &pod(container, more))).await;
+    why(&cluster, "pod").await
+}
+
+#[track_caller]
+fn fails(explanation: &Explanation, cause: &str) {
+    assert_eq!((explanation.verdict, &*explanation.cause), (Verdict::Failing, cause), "{explanation:#?}");
+    assert!(!explanation.advice.is_empty() && !explanation.timeline.is_empty(), "{explanation:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_image_is_named_with_the_rollout_that_brought_it() {
+    let cluster = builder().fake_nodes(1).script("web:2", Script::pull_error("web:2: not found")).start().await.unwrap();
+    for kind in ["Deployment"] {
+        plant(&cluster, &workload(kind, &spec("image: 'web:1'", ""), "")).await;
+        assert_eq!(why(&cluster, kind).await.cause, format!("The {kind} wants 1 pod: 1 available, 1 up to date."));
+        plant(&cluster, &workload(kind, &spec("image: 'web:2'", ""), "")).await;
+        let found = why(&cluster, kind).await;
+        fails(&found, "The image web:2 of container c does not exist.");
+        assert!(found.changes[0].text.starts_with("revision 2 changed the image from web:1 to web:2"), "{found:#?}");
+        assert_eq!(found.advice[1].command, Some(format!("kubectl rollout undo {} --to-revision=1", found.subject)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_secret_and_a_wrong_key_are_told_apart() {
+    let found = why_pod("image: 'idle:1', envFrom: [{secretRef: {name: db}}]", "").await;
+    fails(&found, "Container c needs the Secret db, which does not exist.");
+    let found = why_pod("image: 'idle:1', env: [{name: A, valueFrom: {secretKeyRef: {name: web, key: pin}}}]", "").await;
+    fails(&found, "Container c needs the key pin, which the Secret web does not have.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_config_map_of_a_volume_is_named() {
+    let found = why_pod("image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]", "volumes: [{name: v, configMap: {name: files}}]");
+    fails(&found.await, "Container c needs the ConfigMap files, which does not exist.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn too_little_memory_is_named_in_the_container_and_on_the_nodes() {
+    let found = why_pod("image: 'greedy:1', resources: {limits: {memory: 16Mi}}", "").await;
+    fails(&found, "Container c ran out of memory: it needs more than its limit of 16Mi.");
+    let found = why_pod("image: 'idle:1', resources: {limits: {memory: 1Ti}}", "").await;
+    fails(&found, "No node has enough free memory for the pod, whose containers request 1Ti.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_node_and_no_matching_node_are_told_apart() {
+    let found = why_pod("image: 'idle:1'", "nodeSelector: {disk: ssd}").await;
+    fails(&found, "No available node has the labels that the pod selects (disk=ssd).");
+    let cluster = builder().start().await.unwrap();
+    plant(&cluster, &pod("image: 'idle:1'", "")).await;
+    fails(&why(&cluster, "po").await, "The cluster has no node.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_readiness_probe_is_named() {
+    let found = why_pod("image: 'idle:1', readinessProbe: {httpGet: {path: /ok, port: 81}}", "").await;
+    fails(&found, "Container c fails its readiness probe (GET /ok on port 81).");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_liveness_probe_is_named_at_every_moment_of_its_loop() {
+    let cluster = with_guests().start().await.unwrap();
+    plant(&cluster, &pod("image: 'idle:1', livenessProbe: {tcpSocket: {port: 81}}", "")).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
+    for _ in 0..40 {
+        tokio::time::sleep(Duration::from_millis(17_003)).await;
+        fails(&why(&cluster, "pod").await, "Container c fails its liveness probe (port 81), so the node kills it.");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_claim_is_named() {
+    let found = why_pod("image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]", "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]");
+    fails(&found.await, "The pod needs the PersistentVolumeClaim data, which does not exist.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_member_explains_its_pods_also_without_a_majority() {
+    let cluster = with_guests().members(3).start().await.unwrap();
+    let node = cluster.attendance().items[2].name.clone();
+    let place = format!("nodeSelector: {{kubernetes.io/hostname: {node}, node-role.kubernetes.io/control-plane: ''}}");
+    plant(&cluster, &pod("image: 'idle:1'", &place)).await;
+    assert_eq!(why(&cluster, "pod").await.verdict, Verdict::Healthy);
+    cluster.member(3).kill();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let cause = format!("Node {node} is lost: its member does not answer.");
+    fails(&why(&cluster, "pod").await, &cause);
+    fails(&ask(&cluster, None, &format!("why?kind=node&name={node}")).await.unwrap(), &cause);
+    let status: Overview = ask(&cluster, None, "status").await.unwrap();
+    let lost = &status.members.unwrap().items[2];
+    assert_eq!((lost.role, &*coracle::why::relative(lost.away_since.as_ref().unwrap(), &status.now)), (Role::Away, "10s ago"));
+    assert_eq!((status.nodes.unwrap().well, &status.pods.unwrap().unwell[0].cause), (2, &cause));
+    cluster.member(2).kill();
+    let status: Overview = ask(&cluster, None, "status").await.unwrap();
+    assert!(status.members.unwrap().summary.starts_with("This machine is alone") && status.unread[0].contains("last known"));
+    fails(&why(&cluster, "pod").await, &cause);
+}
+
+/// A Deployment that crashes since a change of its Secret.
+async fn after_a_wrong_password() -> Cluster {
+    let cluster = with_guests().start().await.unwrap();
+    plant(&cluster, &object("Secret", "data: {PIN: MTIz}")).await;
+    plant(&cluster, &object("Secret", "data: {PIN: NDU2}")).await;
+    plant(&cluster, &workload("Deployment", &spec("image: 'refused:1', envFrom: [{secretRef: {name: web}}]", ""), "")).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_is_explained_by_its_log_and_the_change_before_it() {
+    let found = why(&after_a_wrong_password().await, "deploy").await;
+    fails(&found, "Container c exits with code 1 after it prints: Error: wrong password");
+    assert_eq!((&*found.changes[0].object, &*found.changes[0].text), ("secret/web", "changed by coracle, 20s before the first failure"));
+    assert_eq!((found.logs.len(), &*found.logs[0].instance), (1, "first failure"));
+    assert!(!format!("{found:?}").contains("NDU2"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_fact_needs_the_callers_own_permission() {
+    let cluster = after_a_wrong_password().await;
+    let why = async |name: &str| ask::<Explanation>(&cluster, Some("jane"), &format!("why?kind=deploy&name={name}")).await;
+    assert_eq!((why("web").await.unwrap_err(), why("absent").await.unwrap_err()), (403, 403));
+    let binding = "roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: web}, subjects: [{kind: User, name: jane}]";
+    cluster.apply(&object("rbac.authorization.k8s.io/v1/RoleBinding", binding)).await.unwrap();
+    let steps = [("deployments", "0 available"), ("replicasets, pods", "pod/web-"), ("events", "BackOff"), ("pods/log", "password"), ("secrets", "changed by")];
+    for granted in 1..=steps.len() {
+        let resources = steps.map(|(resource, _)| resource)[..granted].join(", ");
+        let rules = format!("rules: [{{apiGroups: ['*'], verbs: [get, list], resources: [{resources}]}}]");
+        cluster.apply(&object("rbac.authorization.k8s.io/v1/Role", &rules)).await.unwrap();
+        let told = format!("{:#?}", why("web").await.unwrap());
+        for (step, (_, fact)) in steps.iter().enumerate() {
+            assert_eq!(told.contains(fact), step < granted, "{fact} with {resources}: {told}");
+        }
+    }
+    assert_eq!((why("absent").await.unwrap_err(), why("web/scale").await.unwrap_err()), (404, 400));
+    let all: Overview = ask(&cluster, Some("jane"), "status").await.unwrap();
+    assert!(all.members.is_none() && all.machine.is_none() && all.nodes.is_none() && all.pods.is_none(), "{all:?}");
+    let own: Overview = ask(&cluster, Some("jane"), "status?namespace=default").await.unwrap();
+    assert_eq!(own.pods.unwrap().unwell[0].cause, "Container c exits with code 1.");
+    assert_eq!(ask::<Explanation>(&cluster, None, "why?kind=secret&name=web").await.unwrap_err(), 400);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_without_a_trace_is_called_unknown() {
+    let found = why_pod("image: 'silent:1'", "").await;
+    assert_eq!((found.verdict, &*found.cause), (Verdict::Unknown, "The cause is unknown: container c exits with code 3, and its log is empty."));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_with_a_wrong_selector_or_port_says_so() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    plant(&cluster, &workload("ReplicaSet", &spec("image: 'web:1', ports: [{containerPort: 3000}]", ""), "")).await;
+    let service = async |app: &str, port: u16| {
+        plant(&cluster, &object("Service", &format!("spec: {{selector: {{app: {app}}}, ports: [{{port: 80, targetPort: {port}}}]}}"))).await;
+        why(&cluster, "svc").await
+    };
+    fails(&service("wbe", 3000).await, "No pod has the labels app=wbe that the Service selects.");
+    fails(&service("web", 80).await, "The Service sends to port 80, but its pods declare 3000.");
+    assert_eq!(service("web", 3000).await.cause, "The Service leads to 1 ready pod.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_pods_and_a_failed_job_are_explained() {
+    let cluster = with_guests().start().await.unwrap();
+    plant(&cluster, &workload("Deployment", &spec("image: 'idle:1'", "priorityClassName: vip"), "")).await;
+    let cause = why(&cluster, "deploy").await.cause;
+    assert!(cause.starts_with("The API server refuses the pods of the Deployment") && cause.contains("vip"), "{cause}");
+    let job = format!("spec: {{backoffLimit: 0, template: {{spec: {}}}}}", spec("image: 'refused:1'", "restartPolicy: Never"));
+    plant(&cluster, &object("batch/v1/Job", &job)).await;
+    fails(&why(&cluster, "job").await, "Container c exits with code 1 after it prints: Error: wrong password");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollout_that_waits_for_a_container_that_ignores_sigterm_says_so() {
+    let cluster = builder().fake_nodes(1).script("web:1", Script { stop_after: None, ..Script::runs() }).start().await.unwrap();
+    for image in ["image: 'web:1'", "image: 'web:2'"] {
+        plant(&cluster, &workload("Deployment", &spec(image, ""), "strategy: {type: Recreate}")).await;
+    }
+    let found = why(&cluster, "deploy").await;
+    assert_eq!(found.cause, "Container c still runs after SIGTERM, so the node waits out its grace period of 30s.");
+    let event = "StillRunning: Container c still runs 5s after SIGTERM; the node kills it when its grace period ends, in 25s";
+    assert!(found.timeline.iter().any(|moment| moment.text == event), "{found:#?}");
+}

@@ -1,0 +1,140 @@
+//! A cluster on one screen.
+
+use std::sync::Arc;
+
+use coracle_api::resources::{NAMESPACES, NODES, PODS, SERVICES};
+use coracle_api::{Fields, Object};
+use serde::{Deserialize, Serialize};
+
+use crate::explanation::find;
+use crate::sight::whole;
+use crate::value::{items, text, title};
+use crate::{Members, Sight, Verdict, pod};
+
+/// How many nodes and pods in trouble an overview explains, each.
+const UNWELL_MAX: usize = 10;
+/// How many node ports it lists.
+const PORTS_MAX: usize = 100;
+
+/// How a cluster stands. A part is `None` where the caller may not read it; times are RFC 3339.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Overview {
+    /// The time of the overview.
+    pub now: String,
+    /// The version of the member that answers.
+    pub version: String,
+    /// When the cluster was founded.
+    pub created: Option<String>,
+    /// The members.
+    pub members: Option<Members>,
+    /// The machine of the member that answers.
+    pub machine: Option<Machine>,
+    /// The nodes.
+    pub nodes: Option<Tally>,
+    /// The pods; a completed pod is well.
+    pub pods: Option<Tally>,
+    /// The first hundred node ports.
+    pub services: Vec<NodePort>,
+    /// The sources that could not be read, each with the reason.
+    pub unread: Vec<String>,
+}
+
+/// The machine of one member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Machine {
+    /// When the member started.
+    pub started: String,
+    /// `None` for a cluster in memory.
+    pub data_dir: Option<String>,
+    /// The free bytes of the data directory's file system.
+    pub disk_free_bytes: Option<u64>,
+    /// All bytes of that file system.
+    pub disk_bytes: Option<u64>,
+    /// The certificates that clients check.
+    pub certificates: Vec<Certificate>,
+}
+
+/// The end of a certificate.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Certificate {
+    /// `authority` or `server`.
+    pub name: String,
+    /// RFC 3339.
+    pub expires: String,
+}
+
+/// How the objects of a kind stand.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Tally {
+    /// How many there are.
+    pub total: usize,
+    /// How many are well.
+    pub well: usize,
+    /// The first ten of the others.
+    pub unwell: Vec<Unwell>,
+}
+
+/// An object that is not well.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Unwell {
+    /// `pod/web`
+    pub subject: String,
+    /// A node has none.
+    pub namespace: Option<String>,
+    /// The cause in one sentence, without a look at logs.
+    pub cause: String,
+}
+
+/// A port of a Service on every node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodePort {
+    /// The Service's namespace.
+    pub namespace: String,
+    /// The Service's name.
+    pub name: String,
+    /// `TCP` or `UDP`.
+    pub protocol: String,
+    /// The port's number.
+    #[serde(rename = "nodePort")]
+    pub port: u16,
+}
+
+/// The overview, with the pods and Services of one namespace, or of all where it is empty.
+pub fn overview(sight: &Sight<'_>, namespace: &str, machine: Option<Machine>) -> Overview {
+    let system = sight.object(NAMESPACES, "", "kube-system").unwrap_or_default().unwrap_or_default();
+    let is_healthy = |node: &Object| find(sight, &whole(node)).verdict == Verdict::Healthy;
+    let services = sight.list(SERVICES, namespace).unwrap_or_default();
+    Overview {
+        now: sight.now.rfc3339(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        created: system["metadata"]["creationTimestamp"].as_str().map(str::to_owned),
+        members: sight.members.cloned(),
+        machine,
+        nodes: sight.list(NODES, "").ok().map(|nodes| tally(sight, nodes, is_healthy)),
+        pods: sight.list(PODS, namespace).ok().map(|pods| tally(sight, pods, |pod| pod::is_well(sight, pod))),
+        services: services.iter().flat_map(|service| node_ports(service)).take(PORTS_MAX).collect(),
+        unread: sight.unread(),
+    }
+}
+
+fn tally(sight: &Sight<'_>, mut objects: Vec<&Arc<Object>>, is_well: impl Fn(&Object) -> bool) -> Tally {
+    let total = objects.len();
+    objects.retain(|object| !is_well(object));
+    let unwell = objects.iter().take(UNWELL_MAX).map(|object| {
+        let object = whole(object);
+        let namespace = object["metadata"]["namespace"].as_str().map(str::to_owned);
+        Unwell { subject: title(&object), namespace, cause: find(sight, &object).cause }
+    });
+    Tally { total, well: total - objects.len(), unwell: unwell.collect() }
+}
+
+fn node_ports(service: &Object) -> Vec<NodePort> {
+    let (key, service) = (service.key(), service.fields(Fields::Only(&[("spec", Fields::All)])));
+    let ports = items(&service["spec"]["ports"]).filter_map(|port| {
+        let (namespace, name) = (key.namespace.to_string(), key.name.to_string());
+        Some(NodePort { namespace, name, protocol: text(&port["protocol"]).into(), port: port["nodePort"].as_u64()?.try_into().ok()? })
+    });
+    ports.collect()
+}

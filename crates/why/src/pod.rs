@@ -1,0 +1,170 @@
+//! Why a pod is not ready. The rules follow a pod's way: node, claims, scheduler, volumes, containers.
+
+use std::sync::Arc;
+
+use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS};
+use coracle_api::{Fields, Object};
+use serde_json::Value;
+
+use crate::finding::{Finding, Weight};
+use crate::sight::whole;
+use crate::value::{condition, counted, is_deleted, items, message, name, namespace, number, pairs, scope, target, text, word};
+use crate::{Sight, Verdict, claim, container, node};
+
+/// How many pods in trouble are examined for one workload or Service, among the deleted ones and among the others.
+const EXAMINED_MAX: usize = 16;
+/// How many claims of one pod are examined.
+const CLAIMS_MAX: usize = 16;
+
+/// Whether a pod needs no explanation. The check reads no other object, so it suits all pods of a cluster.
+pub(crate) fn is_well(sight: &Sight<'_>, object: &Object) -> bool {
+    let pod = object.fields(Fields::Only(&[("status", Fields::All)]));
+    pod["status"]["phase"] == "Succeeded"
+        || (condition(&pod, "Ready")["status"] == "True"
+            && object.metadata().deletion_timestamp.is_none()
+            && sight.away(object.attribute("spec.nodeName")).is_none()
+            && !container::statuses(&pod).any(|status| container::is_between_crashes(sight, status)))
+}
+
+/// The finding that explains most about these pods. Later pods count first.
+pub(crate) fn worst(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding> {
+    let troubled = |deleted: bool| {
+        let pods = pods.iter().rev().filter(move |pod| pod.metadata().deletion_timestamp.is_some() == deleted);
+        pods.filter(|pod| !is_well(sight, pod)).take(EXAMINED_MAX)
+    };
+    let findings = troubled(false).chain(troubled(true)).map(|pod| {
+        let pod = whole(pod);
+        find(sight, &pod).detail(format!("This is about pod {}.", name(&pod))).involving(pod)
+    });
+    findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
+}
+
+pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
+    let (status, node) = (&pod["status"], text(&pod["spec"]["nodeName"]));
+    let has_ended = status["phase"] == "Succeeded" || status["phase"] == "Failed";
+    if !has_ended && let Some(finding) = without_node(sight, node) {
+        return finding;
+    }
+    let events = sight.events(pod);
+    if is_deleted(pod) {
+        return deletion(pod, &events);
+    }
+    if status["phase"] == "Succeeded" {
+        return Finding::healthy("The pod has completed.");
+    }
+    if has_ended && let Some(reason) = status["reason"].as_str() {
+        return Finding::failing(format!("The node ended the pod ({reason}): {}.", message(status)))
+            .run("Remove the cause, then delete the pod: it never starts again.", format!("kubectl delete {}", target(pod)));
+    }
+    if status["phase"] == "Pending" && let Some(finding) = without_claim(sight, pod) {
+        return finding;
+    }
+    if node.is_empty() {
+        return unscheduled(pod);
+    }
+    if let Some(finding) = container::worst(sight, pod, &events) {
+        return finding;
+    }
+    let ready = condition(pod, "Ready");
+    if ready["status"] == "True" {
+        let finding = Finding::healthy(format!("The pod is ready on node {node}."));
+        let Some(restarted) = container::statuses(pod).find(|status| number(&status["restartCount"]) > 0) else { return finding };
+        let times = counted(number(&restarted["restartCount"]), "time");
+        return finding.detail(format!("Container {} has restarted {times}.", text(&restarted["name"])));
+    }
+    if ready["reason"] == "ReadinessGatesNotReady" {
+        return Finding::waiting(format!("A readiness gate holds the pod: {}.", message(ready)))
+            .advise("Check the controller that sets this condition.");
+    }
+    if ready.is_null() && !has_ended {
+        return Finding::waiting(format!("Node {node} has not reported on the pod yet."));
+    }
+    Finding::unknown("the pod is not ready, and no container reports a fault")
+        .run("Read the pod's whole status.", format!("kubectl get {} -o yaml", target(pod)))
+}
+
+fn without_node(sight: &Sight<'_>, name: &str) -> Option<Finding> {
+    match sight.object(NODES, "", name) {
+        _ if name.is_empty() => None,
+        Ok(Some(node)) => Some(node::outage(sight, name, &node)?.involving(node)),
+        Ok(None) => Some(
+            Finding::failing(format!("The pod is bound to node {name}, which does not exist."))
+                .run("Name another node in spec.nodeName, or none.", "kubectl get nodes"),
+        ),
+        Err(_) => node::outage(sight, name, &Value::Null),
+    }
+}
+
+fn deletion(pod: &Value, events: &[Value]) -> Finding {
+    let mut running = container::statuses(pod).filter(|status| status["state"]["running"].is_object()).peekable();
+    if running.peek().is_none() && let Some(finding) = Finding::of_finalizers(pod) {
+        return finding;
+    }
+    let grace = number(&pod["metadata"]["deletionGracePeriodSeconds"]);
+    let lingers = |status: &&Value| container::events_of(status, events).any(|event| event["reason"] == "StillRunning");
+    let Some(status) = running.find(lingers) else {
+        return Finding::waiting(format!("The pod is stopping, with a grace period of {grace}s.")).weighs(Weight::Leaving);
+    };
+    let name = text(&status["name"]);
+    Finding::waiting(format!("Container {name} still runs after SIGTERM, so the node waits out its grace period of {grace}s."))
+        .detail("The first process of a container ignores SIGTERM unless it has a handler, and a shell does not pass it on.")
+        .advise("Make the program end on SIGTERM, or lower terminationGracePeriodSeconds.")
+        .run("Kill this pod now.", format!("kubectl delete {} --now", target(pod)))
+        .weighs(Weight::Lingering)
+}
+
+/// The names of the claims that a pod mounts.
+pub(crate) fn claims(pod: &Value) -> impl Iterator<Item = &str> {
+    items(&pod["spec"]["volumes"]).filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+}
+
+fn without_claim(sight: &Sight<'_>, pod: &Value) -> Option<Finding> {
+    claims(pod).take(CLAIMS_MAX).find_map(|name| {
+        let Some(claim) = sight.object(PERSISTENT_VOLUME_CLAIMS, namespace(pod), name).ok()? else {
+            return Some(
+                Finding::failing(format!("The pod needs the PersistentVolumeClaim {name}, which does not exist."))
+                    .run("Create the claim, or name an existing one.", format!("kubectl get pvc{}", scope(pod))),
+            );
+        };
+        Some(claim::find(sight, &claim).involving(claim)).filter(|finding| finding.verdict == Verdict::Failing)
+    })
+}
+
+/// A part of the scheduler's message, its meaning, and the remedy. The scheduler checks a node from the last row up.
+/// So the first row that matches is about the node that came nearest.
+const REFUSALS: [(&str, &str, &str); 8] = [
+    ("affinity rules", "No node meets the pod's affinity to other pods", "Relax spec.affinity, or add a node."),
+    ("topology spread", "No node meets the pod's topology spread constraints", "Relax the constraints, or add a node."),
+    ("Too many pods", "Every suitable node runs its maximum of pods", "Raise --max-pods, or add a node."),
+    ("free ports", "The pod's hostPort is taken on every suitable node", "Use a Service, or another hostPort."),
+    ("node affinity/selector", "No available node has the labels that the pod selects", "Label a node, or correct nodeSelector and node affinity."),
+    ("untolerated taint", "Every available node has a taint that the pod does not tolerate", "Add a toleration, or remove the taint."),
+    ("were unschedulable", "Every node is cordoned", "Open a node with `kubectl uncordon`."),
+    ("no nodes available", "The cluster has no node", "Start a member without `--nodes 0`."),
+];
+
+fn unscheduled(pod: &Value) -> Finding {
+    let (spec, scheduled) = (&pod["spec"], condition(pod, "PodScheduled"));
+    if let Some(gate) = spec["schedulingGates"][0]["name"].as_str() {
+        return Finding::waiting(format!("The scheduling gate {gate} holds the pod."));
+    }
+    if scheduled.is_null() {
+        return Finding::waiting(format!("The scheduler {} has not placed the pod yet.", text(&spec["schedulerName"])));
+    }
+    let said = message(scheduled).split(". preemption:").next().unwrap_or_default();
+    let finding = if let Some((_, rest)) = said.split_once("Insufficient ") {
+        let resource = word(rest.split([',', ' ']).next().unwrap_or_default().trim_end_matches('.'));
+        let containers = items(&spec["containers"]);
+        let asked: Vec<&str> = containers.filter_map(|one| one["resources"]["requests"][resource].as_str()).collect();
+        let asked = if asked.is_empty() { String::new() } else { format!(", whose containers request {}", asked.join(" + ")) };
+        Finding::failing(format!("No node has enough free {resource} for the pod{asked}."))
+            .run("Lower the request, stop other pods, or add a node. A limit alone counts as a request.", "kubectl describe nodes")
+    } else if let Some((part, cause, remedy)) = REFUSALS.iter().find(|(part, ..)| said.contains(part)) {
+        let selector = pairs(&spec["nodeSelector"]);
+        let selector = if part.ends_with("selector") && !selector.is_empty() { format!(" ({selector})") } else { String::new() };
+        Finding::failing(format!("{cause}{selector}.")).run(remedy, "kubectl describe nodes")
+    } else {
+        return Finding::failing(format!("The scheduler cannot place the pod: {said}."));
+    };
+    finding.detail(format!("The scheduler says: {said}.")).weighs(Weight::Crowded)
+}

@@ -1,0 +1,72 @@
+//! Why a Service does not answer: its selector, its pods, or its ports.
+
+use std::collections::BTreeSet;
+
+use coracle_api::LabelSelector;
+use coracle_api::resources::{ENDPOINT_SLICES, PODS};
+use serde_json::Value;
+
+use crate::finding::Finding;
+use crate::sight::whole;
+use crate::value::{counted, items, message, name, namespace, pairs, scope, target, text};
+use crate::{Sight, container, pod};
+
+/// How many ready pods show the ports behind a Service.
+const SAMPLE_MAX: usize = 16;
+
+pub(crate) fn find(sight: &Sight<'_>, service: &Value) -> Finding {
+    let spec = &service["spec"];
+    if spec["type"] == "ExternalName" {
+        return Finding::healthy(format!("The Service is another name for {}.", text(&spec["externalName"])));
+    }
+    let selector = LabelSelector::from_map(&spec["selector"]);
+    if selector.is_everything() {
+        return without_selector(sight, service);
+    }
+    let Ok(mut pods) = sight.list(PODS, namespace(service)) else {
+        return Finding::unknown("you may not list the pods behind the Service");
+    };
+    pods.retain(|pod| selector.matches(&pod.metadata().labels) && pod.attribute("status.phase") != "Succeeded");
+    let ready: Vec<_> = pods.iter().filter(|pod| pod::is_well(sight, pod)).collect();
+    let worst = pod::worst(sight, &pods);
+    if ready.is_empty() {
+        return match worst {
+            Some(finding) => finding.detail(format!("The Service selects {}, and none is well.", counted(pods.len(), "pod"))),
+            None => Finding::failing(format!("No pod has the labels {} that the Service selects.", pairs(&spec["selector"])))
+                .run("Compare the selector with the labels of the pods.", format!("kubectl get pods{} --show-labels", scope(service))),
+        };
+    }
+    let sample: Vec<Value> = ready.iter().take(SAMPLE_MAX).map(|pod| whole(pod)).collect();
+    wrong_port(service, &sample).unwrap_or_else(|| {
+        let finding = Finding::healthy(format!("The Service leads to {}.", counted(ready.len(), "ready pod")));
+        let other = worst.map(|other| format!("Another of its pods is not well: {}", other.cause));
+        let warning = sight.warning(service).map(|event| format!("Its last warning was: {}.", message(&event)));
+        other.into_iter().chain(warning).fold(finding, Finding::detail)
+    })
+}
+
+/// A program may listen on a port that its pod does not declare. So a number is suspect only where the pods declare others and no port fits.
+fn wrong_port(service: &Value, pods: &[Value]) -> Option<Finding> {
+    let ports = pods.iter().flat_map(container::specs).flat_map(|container| items(&container["ports"]));
+    let declared = ports.flat_map(|port| port.get("containerPort").into_iter().chain(port.get("name")));
+    let declared: BTreeSet<String> = declared.map(Value::to_string).collect();
+    let targets = items(&service["spec"]["ports"]).map(|port| &port["targetPort"]);
+    let (fitting, others): (Vec<&Value>, Vec<&Value>) = targets.partition(|port| declared.contains(&port.to_string()));
+    let port = others.into_iter().find(|port| port.is_string() || (fitting.is_empty() && !declared.is_empty()))?;
+    let declared = if declared.is_empty() { "no port".into() } else { Vec::from_iter(declared).join(", ") };
+    let finding = Finding::failing(format!("The Service sends to port {port}, but its pods declare {declared}."));
+    Some(finding.run("Set targetPort to the port that the program listens on.", format!("kubectl edit {}", target(service))))
+}
+
+fn without_selector(sight: &Sight<'_>, service: &Value) -> Finding {
+    let Ok(mut slices) = sight.list(ENDPOINT_SLICES, namespace(service)) else {
+        return Finding::unknown("you may not list the EndpointSlices of the Service");
+    };
+    slices.retain(|slice| slice.metadata().labels.get("kubernetes.io/service-name").is_some_and(|of| of == name(service)));
+    let is_ready = |endpoint: &&Value| endpoint["conditions"]["ready"] != false;
+    match slices.iter().map(|slice| items(&whole(slice)["endpoints"]).filter(is_ready).count()).sum::<usize>() {
+        0 => Finding::failing("The Service has no selector and no ready endpoint.")
+            .advise("Add spec.selector, or create an EndpointSlice for the Service."),
+        ready => Finding::healthy(format!("The Service leads to {}.", counted(ready, "ready endpoint"))),
+    }
+}

@@ -1,0 +1,129 @@
+//! The part of a cluster that one caller may read. No other module holds the view, so no explanation can skip a permission.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_api::resources::{EVENTS, kind_of};
+use coracle_api::{Fields, GroupResource, Object, ObjectKey, Uid};
+use coracle_base::Timestamp;
+use coracle_store::View;
+use serde_json::Value;
+
+use crate::value::{line, name, namespace, text};
+use crate::{Log, Member, Members, Role};
+
+/// How many of an object's Events count, the newest first.
+const EVENTS_MAX: usize = 30;
+
+/// Whether the caller may get the object of a key. A key without a name asks for `list`, without a namespace in all of them.
+pub type Permission<'a> = &'a dyn Fn(&ObjectKey) -> bool;
+
+/// Everything that an explanation depends on.
+pub struct Sight<'a> {
+    view: &'a View,
+    may: Permission<'a>,
+    unread: RefCell<BTreeSet<String>>,
+    pub(crate) now: Timestamp,
+    pub(crate) members: Option<&'a Members>,
+    pub(crate) logs: &'a [Log],
+}
+
+impl std::fmt::Debug for Sight<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Sight").field("view", self.view).finish_non_exhaustive()
+    }
+}
+
+/// The caller may not read an object, and must not learn whether it exists.
+#[derive(Debug)]
+pub(crate) struct Forbidden;
+
+impl<'a> Sight<'a> {
+    /// `members` is `None` where the caller may not read them. `logs` has the logs that the driver could read as the caller.
+    pub fn new(view: &'a View, now: Timestamp, may: Permission<'a>, members: Option<&'a Members>, logs: &'a [Log]) -> Self {
+        Self { view, may, unread: RefCell::default(), now, members, logs }
+    }
+
+    fn check(&self, key: &ObjectKey) -> Result<(), Forbidden> {
+        if (self.may)(key) {
+            return Ok(());
+        }
+        let slash = if key.name.is_empty() { "" } else { "/" };
+        self.unread.borrow_mut().insert(line(&format!("{}{slash}{}: forbidden", key.resource.resource, key.name)));
+        Err(Forbidden)
+    }
+
+    /// The reads that were refused so far.
+    pub(crate) fn unread(&self) -> Vec<String> {
+        self.unread.borrow().iter().cloned().collect()
+    }
+
+    /// One object, without the values of a Secret or ConfigMap: no explanation needs them.
+    pub(crate) fn object(&self, resource: GroupResource, namespace: &str, name: &str) -> Result<Option<Value>, Forbidden> {
+        const FIELDS: Fields = Fields::Except(&[("data", Fields::Nothing), ("binaryData", Fields::Nothing)]);
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let key = ObjectKey::new(resource, namespace, name);
+        self.check(&key)?;
+        Ok(self.view.object(&key).map(|object| read(object, FIELDS)))
+    }
+
+    /// The objects of a namespace, or of all namespaces where it is empty.
+    pub(crate) fn list(&self, resource: GroupResource, namespace: &str) -> Result<Vec<&'a Arc<Object>>, Forbidden> {
+        let key = ObjectKey::new(resource, namespace, "");
+        self.check(&key)?;
+        Ok(self.view.list(&key.resource, Some(namespace).filter(|namespace| !namespace.is_empty())).collect())
+    }
+
+    /// The dependents of an object, the oldest first.
+    pub(crate) fn owned(&self, resource: GroupResource, owner: &Value) -> Vec<&'a Arc<Object>> {
+        let key = ObjectKey::new(resource, namespace(owner), "");
+        if self.check(&key).is_err() {
+            return Vec::new();
+        }
+        let mut owned: Vec<_> = self.view.owned_by(&Uid::from(text(&owner["metadata"]["uid"]))).collect();
+        owned.retain(|object| object.key().resource == key.resource && object.key().namespace == key.namespace);
+        owned.sort_by_key(|object| object.metadata().creation_timestamp);
+        owned
+    }
+
+    /// The Events about an object, the newest first.
+    pub(crate) fn events(&self, object: &Value) -> Vec<Value> {
+        let place = Some(namespace(object)).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
+        // A kubelet writes its node's name in place of the uid.
+        let uids = [text(&object["metadata"]["uid"]), name(object), ""];
+        let mut events = self.list(EVENTS, place).unwrap_or_default();
+        events.retain(|event| {
+            event.attribute("involvedObject.name") == name(object)
+                && object["kind"] == event.attribute("involvedObject.kind")
+                && uids.contains(&event.attribute("involvedObject.uid"))
+        });
+        events.sort_by_key(|event| event.revision());
+        events.iter().rev().take(EVENTS_MAX).map(|event| whole(event)).collect()
+    }
+
+    /// The newest warning about an object.
+    pub(crate) fn warning(&self, object: &Value) -> Option<Value> {
+        self.events(object).into_iter().find(|event| event["type"] == "Warning")
+    }
+
+    /// The member of a node, while it is away.
+    pub(crate) fn away(&self, node: &str) -> Option<&'a Member> {
+        self.members?.items.iter().find(|member| member.role == Role::Away && member.name == node)
+    }
+}
+
+/// Some fields of an object, and its `kind`.
+pub(crate) fn read(object: &Object, fields: Fields) -> Value {
+    let mut value = object.fields(fields);
+    if let (Some(map), Some(gvk)) = (value.as_object_mut(), kind_of(&object.key().resource)) {
+        map.insert("kind".into(), gvk.kind.into());
+    }
+    value
+}
+
+pub(crate) fn whole(object: &Object) -> Value {
+    read(object, Fields::All)
+}
