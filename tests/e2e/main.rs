@@ -20,6 +20,7 @@ mod containers;
 mod disk;
 mod endurance;
 mod engines;
+mod everyday;
 mod extensions;
 mod graceful;
 mod guest_sockets;
@@ -64,6 +65,7 @@ fn main() -> ExitCode {
         containers::TESTS,
         disk::TESTS,
         engines::TESTS,
+        everyday::TESTS,
         extensions::TESTS,
         graceful::TESTS,
         guest_sockets::TESTS,

@@ -32,10 +32,17 @@ fn any_member_answers_and_any_of_them_may_lead() {
         cluster.coracle(&["members", "stop", &stopped.to_string()]).ok(),
         format!("Member {stopped} is stopped.\n")
     );
+    let name = row(&cluster, stopped).swap_remove(1);
+    let announced = |news: &str| {
+        let line = format!("Member {name} is {news}.");
+        eventually(&line, || if cluster.output().contains(&line) { Ok(()) } else { Err(cluster.output()) });
+    };
+    announced("lost");
     cluster.kubectl("create configmap without-one --from-literal=a=b");
-    assert_eq!(cluster.coracle(&["members", "start", &stopped.to_string()]).ok(), format!("Member {stopped} runs.\n"));
+    assert_eq!(cluster.coracle(&["members", "start", &name]).ok(), format!("Member {stopped} runs.\n"));
     let maps = cluster.kubectl(&format!("get configmaps -o name --server=https://{}", servers[stopped - 1]));
     assert!(maps.contains("configmap/without-one"), "{maps}");
+    announced("back");
     let unknown = cluster.coracle(&["members", "transfer-leader", "9"]).fails();
     assert_eq!(unknown, "error: there is no such member; `coracle members` shows those that there are\n");
 }

@@ -1,9 +1,13 @@
 //! The arguments.
 
+mod everyday;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
+
+pub(crate) use everyday::{Background, Output, Run, Service, Shell, Status, Why};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.
 #[derive(Debug, Parser)]
@@ -19,9 +23,7 @@ pub(crate) struct Args {
 /// How log lines look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people.
     Text,
-    /// An object a line.
     Json,
 }
 
@@ -31,27 +33,53 @@ pub(crate) enum Command {
     Up(Up),
     /// Make this machine one more member of a cluster, and keep it running until Ctrl-C
     Join(Join),
-    /// What lets other machines join the cluster
+    /// Create, list and revoke the tokens that let machines join
     Token(Token),
     /// Stop the cluster; its state is kept
     Down(Down),
-    /// The images that the node has
+    /// Start the cluster with the machine, by systemd
+    #[command(subcommand)]
+    Service(Service),
+    /// Serve a WebAssembly file or an image, and print its address
+    Run(Run),
+    /// Show members, nodes, pods in trouble, addresses, disk and certificates
+    Status(Status),
+    /// Explain why a pod, workload, Service, claim or node is not well
+    Why(Why),
+    /// Print the versions of this program and of the cluster
+    Version(Which),
+    /// Print the completion script for a shell
+    ///
+    /// Put `source <(coracle completion bash)` into ~/.bashrc, and likewise for zsh. In fish: `coracle completion fish | source`.
+    Completion {
+        /// The shell
+        shell: Shell,
+    },
+    /// Write the man pages into a folder
+    Man {
+        /// The folder, such as ~/.local/share/man/man1
+        folder: PathBuf,
+    },
+    /// Print the names that complete a command line
+    #[command(hide = true)]
+    Names { words: Vec<String> },
+    /// Import, list, push and remove images
     Image(Image),
-    /// The members of the cluster
+    /// List, remove and promote members
     Members(Members),
-    /// What is set for the whole cluster
+    /// Show or change the settings of the whole cluster
     Settings(Settings),
     /// Write how kubectl reaches the cluster, by whichever member
     Kubeconfig(Kubeconfig),
-    /// Who may use the cluster
+    /// Give other users access
     User(User),
-    /// The key to the cluster's data on disk
+    /// Rotate the key to the cluster's data on disk
     Keys(Keys),
     /// Back up and restore a cluster
     Snapshot(Snapshot),
     /// Make a cluster of what is left when most members are lost for good
     Recover(Recover),
-    /// The log of a container, earlier instances included
+    /// Print the log of a container, earlier instances included
     Logs(Logs),
     /// What `up` has Docker Engine run where it may not change the machine's network itself
     #[command(hide = true)]
@@ -60,6 +88,7 @@ pub(crate) enum Command {
 
 /// Which cluster a command is about.
 #[derive(Clone, Debug, Default, ClapArgs)]
+#[command(next_help_heading = "Which cluster")]
 pub(crate) struct Which {
     /// The cluster's data directory, instead of the kubeconfig's context `coracle`
     #[arg(long, value_name = "DIR")]
@@ -75,13 +104,15 @@ pub(crate) struct Up {
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
     /// The address to serve the API at, and other members; the last one that this data directory had, or 127.0.0.1:6443
-    #[arg(long, value_name = "ADDR:PORT")]
+    #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
+    #[command(flatten)]
+    pub(crate) background: Background,
     /// The name of this member and its node, instead of the machine's; it is kept
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// Notice within 0.35 s instead of 1.2 s that nobody leads: for members on one wired network, the same on all of them
-    #[arg(long)]
+    #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
     /// The feature level that the program understands.
     #[arg(skip = coracle::FEATURE_LEVEL)]
@@ -90,31 +121,31 @@ pub(crate) struct Up {
     #[arg(long, conflicts_with = "data_dir")]
     pub(crate) memory: bool,
     /// 1 for a node on this machine, 0 for an API server and controllers alone
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Node")]
     pub(crate) nodes: usize,
     /// The most pods of the node: the kubelet's `maxPods`
-    #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
     /// How many members the cluster has, all in this process, to try out what the loss of one does: 1, 3, 5 or 7
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Whole cluster")]
     pub(crate) members: u64,
     /// How long a node may be silent before it counts as gone, for the whole cluster: 2s to 1h; 50s unless it was set
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) node_grace: Option<u64>,
     /// How long pods stay bound to a node that is gone, for the whole cluster: up to 1d; 300s unless it was set
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) pod_toleration: Option<u64>,
     /// Refuse new `externalIPs` of Services, by which their writers can take the traffic of others, for the whole cluster
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Whole cluster")]
     pub(crate) deny_service_external_ips: Option<bool>,
     /// Nodes that only pretend: their pods are data
-    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Node")]
     pub(crate) fake_nodes: usize,
     /// Whether pods may be containers: `auto` and `off`, or the socket of a Docker Engine. `auto` is the usual socket on Linux
-    #[arg(long, value_name = "WHERE", default_value = "auto")]
+    #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
     pub(crate) docker: Docker,
     /// How registries are reached: mirrors, plain HTTP, extra authorities, in the form of k3s' registries.yaml
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) network: Network,
@@ -152,6 +183,7 @@ impl std::str::FromStr for Docker {
 
 /// What of this machine's network the node uses.
 #[derive(Clone, Debug, ClapArgs)]
+#[command(next_help_heading = "Network")]
 pub(crate) struct Network {
     /// Lead this machine and its containers to Services and pods by their addresses, by one nftables table and two routes that go with
     /// the cluster: auto does so on Linux, as root or by a helper that Docker Engine runs
@@ -185,14 +217,13 @@ impl Network {
 /// Whether the machine's network is changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HostNetwork {
-    /// Where it can be.
     Auto,
-    /// Never.
     Off,
 }
 
 /// Whether, and how much, is written down of requests.
 #[derive(Debug, ClapArgs)]
+#[command(next_help_heading = "Audit")]
 pub(crate) struct Audit {
     /// Write down every request to this file, an Event of audit.k8s.io/v1 a line
     #[arg(id = "audit_log", long = "audit-log", value_name = "FILE")]
@@ -225,25 +256,27 @@ pub(crate) struct Join {
     pub(crate) worker: bool,
     /// The address at which the API is served, and where the others reach this member: by default that of its last start, and 0.0.0.0:6443 at
     /// the first
-    #[arg(long, value_name = "ADDR:PORT")]
+    #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
+    #[command(flatten)]
+    pub(crate) background: Background,
     /// The name of this member and its node, instead of the machine's
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// As the other members have it
-    #[arg(long)]
+    #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
     /// 1 for a node on this machine, 0 for none
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Node")]
     pub(crate) nodes: usize,
     /// The most pods of the node: the kubelet's `maxPods`
-    #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
     /// Whether pods may be containers: `auto` and `off`, or the socket of a Docker Engine. `auto` is the usual socket on Linux
-    #[arg(long, value_name = "WHERE", default_value = "auto")]
+    #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
     pub(crate) docker: Docker,
     /// How registries are reached: mirrors, plain HTTP, extra authorities, in the form of k3s' registries.yaml
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) network: Network,
@@ -408,40 +441,23 @@ pub(crate) struct Members {
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
     /// Take a member out of the cluster for good; its pods are replaced
-    Remove {
-        /// Its id
-        id: u64,
-        #[command(flatten)]
-        which: Which,
-    },
+    Remove(OneMember),
     /// Give a member a vote. Two voters are worse than one: the loss of either stops both
-    Promote {
-        /// Its id
-        id: u64,
-        #[command(flatten)]
-        which: Which,
-    },
+    Promote(OneMember),
     /// Stop a member
-    Stop {
-        /// Its id
-        id: u64,
-        #[command(flatten)]
-        which: Which,
-    },
+    Stop(OneMember),
     /// Start a member again that was stopped in the process of `coracle up --members`
-    Start {
-        /// Its id
-        id: u64,
-        #[command(flatten)]
-        which: Which,
-    },
+    Start(OneMember),
     /// Let another member lead
-    TransferLeader {
-        /// Its id
-        id: u64,
-        #[command(flatten)]
-        which: Which,
-    },
+    TransferLeader(OneMember),
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct OneMember {
+    /// Its id or name
+    pub(crate) member: String,
+    #[command(flatten)]
+    pub(crate) which: Which,
 }
 
 #[derive(Debug, ClapArgs)]

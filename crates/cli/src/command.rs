@@ -1,9 +1,14 @@
 //! The commands.
 
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
 use anyhow::{Context as _, Result};
 
-use crate::args::{Args, Command};
+use crate::args::{Args, Background, Command};
+use crate::{background, connection};
 
+mod completion;
 mod down;
 mod image;
 mod join;
@@ -12,27 +17,57 @@ mod kubeconfig;
 mod logs;
 mod members;
 mod recover;
+mod run;
+mod service;
 mod settings;
 mod snapshot;
+mod status;
 mod token;
 mod up;
 mod user;
+mod why;
 
 pub(crate) async fn run(args: Args) -> Result<()> {
     match args.command {
-        Command::Up(up) => up::run(up).await,
+        Command::Up(up) => {
+            let owner = if up.memory { Some(format!("/memory/{:?}", up.listen).into()) } else { up.which.data_dir.clone() };
+            member(up.background, owner, Stdio::null(), Box::pin(up::run(up))).await
+        },
         Command::Down(down) => down::run(down).await,
         Command::Image(image) => image::run(image.command).await,
-        Command::Join(join) => join::run(join).await,
+        Command::Join(join) => {
+            let input = if join.token_file.as_deref() == Some(Path::new("-")) { Stdio::inherit() } else { Stdio::null() };
+            member(join.background, join.which.data_dir.clone(), input, Box::pin(join::run(join))).await
+        },
         Command::Keys(keys) => keys::run(keys.command),
         Command::Kubeconfig(kubeconfig) => kubeconfig::run(kubeconfig).await,
         Command::Logs(logs) => logs::run(logs).await,
         Command::Members(members) => members::run(members).await,
         Command::Recover(recover) => recover::run(&recover),
+        Command::Run(asked) => run::run(asked).await,
+        Command::Service(service) => service::run(service).await,
+        Command::Status(status) => status::run(status).await,
+        Command::Version(which) => status::version(&which).await,
+        Command::Why(why) => why::run(why).await,
+        Command::Completion { shell } => completion::script(shell),
+        Command::Man { folder } => completion::man(&folder),
+        Command::Names { words } => completion::names(&words).await,
         Command::Settings(settings) => settings::run(settings).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot.command).await,
         Command::Token(token) => token::run(token.command).await,
         Command::User(user) => user::run(user.command).await,
         Command::HostNetworkHelper => coracle::help_host_network().await.context("the helper ends"),
+    }
+}
+
+/// Runs a member in this process, or has a process in the background run it. `owner` is `None` for the usual data directory.
+async fn member(how: Background, owner: Option<PathBuf>, input: Stdio, member: impl Future<Output = Result<()>>) -> Result<()> {
+    match how {
+        Background { detach: false, .. } => member.await,
+        Background { unattended: true, .. } => background::run(member).await,
+        Background { .. } => {
+            let owner = owner.map_or_else(connection::default_data_dir, Ok)?;
+            background::start(std::env::args_os().skip(1).collect(), &owner, input).await
+        }
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct ServerFile {
 #[derive(Clone)]
 pub(crate) struct Connection {
     clients: Vec<Client>,
+    /// The URL of each; none in the process.
+    servers: Vec<String>,
     /// Which of them answered last.
     last: Arc<AtomicUsize>,
 }
@@ -115,20 +117,37 @@ pub(crate) async fn entry(which: &Which) -> Result<Entry> {
 impl Connection {
     /// A client in the process.
     pub(crate) fn inside(client: Client) -> Self {
-        Self { clients: vec![client], last: Arc::default() }
+        Self { clients: vec![client], servers: Vec::new(), last: Arc::default() }
     }
 
     /// A client over HTTPS, of whichever member answers. Nothing is sent yet.
     pub(crate) fn to(entry: &Entry) -> Result<Self> {
         let others = entry.servers.iter().filter(|server| **server != entry.server);
-        let servers = std::iter::once(&entry.server).chain(others);
-        let clients = servers.map(|server| client(server, entry)).collect::<Result<Vec<_>>>()?;
-        Ok(Self { clients, last: Arc::default() })
+        let servers: Vec<String> = std::iter::once(&entry.server).chain(others).cloned().collect();
+        let clients = servers.iter().map(|server| client(server, entry)).collect::<Result<Vec<_>>>()?;
+        Ok(Self { clients, servers, last: Arc::default() })
     }
 
     /// A client of the one member that the entry names.
     pub(crate) fn to_one(entry: &Entry) -> Result<Self> {
-        Ok(Self::inside(client(&entry.server, entry)?))
+        Self::to(&Entry { servers: Vec::new(), ..entry.clone() })
+    }
+
+    /// The URL of the member that answered last.
+    pub(crate) fn server(&self) -> &str {
+        self.servers.get(self.last.load(Ordering::Relaxed)).map_or("", String::as_str)
+    }
+
+    /// The host of that member, where its node ports are open.
+    pub(crate) fn host(&self) -> &str {
+        host_of(self.server())
+    }
+
+    /// A member's explanation of an object.
+    pub(crate) async fn why(&self, kind: &str, namespace: &str, name: &str) -> Result<coracle::why::Explanation> {
+        let [kind, namespace, name] = [kind, namespace, name].map(encode);
+        let answer = self.get(&format!("/coracle/v1/why?kind={kind}&namespace={namespace}&name={name}")).await?;
+        serde_json::from_value(answer).context("the answer is no explanation")
     }
 
     /// Sends a request to the member that answered last; to another where nobody listens, because then nothing was sent.
@@ -257,6 +276,12 @@ impl Connection {
     }
 }
 
+/// The host in a server's URL, an IPv6 address with its brackets.
+pub(crate) fn host_of(server: &str) -> &str {
+    let address = server.trim_start_matches("https://");
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
 /// A client of one member.
 fn client(server: &str, entry: &Entry) -> Result<Client> {
     let uri = server.parse().with_context(|| format!("{server:?} is no address of a server"))?;
@@ -290,7 +315,7 @@ fn unreachable(error: kube::Error) -> anyhow::Error {
 }
 
 /// The value of a successful answer, or the message of a failure.
-fn answer(code: u16, body: &[u8]) -> Result<Value> {
+pub(crate) fn answer(code: u16, body: &[u8]) -> Result<Value> {
     let value: Value = serde_json::from_slice(body).unwrap_or(Value::Null);
     if (200..300).contains(&code) {
         return Ok(value);
@@ -312,4 +337,10 @@ fn certificates(pem: &str) -> Result<Vec<Vec<u8>>> {
         found.push(der);
     }
     Ok(found)
+}
+
+/// Percent-encodes a query's value.
+pub(crate) fn encode(text: &str) -> String {
+    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~/:".contains(byte);
+    text.bytes().map(|byte| if plain(&byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
 }

@@ -1,17 +1,19 @@
-//! The command line: `coracle up`, `down`, `image`, `logs`, `version`.
+//! The command line: `args.rs` lists the commands, and `command/` has a module for each.
 //!
 //! It is a program around the library: everything that it does to a cluster goes through the API.
 //! What reaches the terminal is one readable line an error, never a panic or a debug dump.
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::FromArgMatches as _;
 
 mod args;
+mod background;
 mod caller;
 mod command;
 mod connection;
 mod descriptions;
+mod help;
 mod kubeconfig;
 mod manifest;
 mod progress;
@@ -27,7 +29,7 @@ pub fn run() -> ExitCode {
 
 /// The same as a version that understands this feature level ([`coracle::FEATURE_LEVEL`]): for tests of upgrades.
 pub fn run_at(feature_level: u32) -> ExitCode {
-    let mut args = match args::Args::try_parse() {
+    let mut args = match help::command().try_get_matches().and_then(|matches| args::Args::from_arg_matches(&matches)) {
         Ok(args) => args,
         Err(error) => {
             let _ = error.print();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle::api::{Registry, yaml};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use crate::connection::Connection;
 
@@ -97,6 +98,11 @@ fn read_file(path: &Path, manifests: &mut Manifests) -> Result<()> {
         coracle::object_path(object).with_context(|| format!("cannot read {}", path.display()))?;
     }
     Ok(())
+}
+
+/// Twelve hexadecimal digits that tell contents apart in a name.
+pub(crate) fn fingerprint(bytes: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(bytes))[..12].to_owned()
 }
 
 /// Whether only a running cluster can know the kind of a named object.

@@ -53,7 +53,7 @@ pub(crate) async fn until_ready(
                 }
             }
             if !ready {
-                say("Not everything is ready yet; `kubectl describe pods` says why.");
+                say("Not everything is ready yet; `coracle status` says why.");
             }
             return Ok(());
         }
@@ -111,7 +111,13 @@ async fn state(connection: &Connection, object: &Value) -> Result<State> {
     let ready = current && updated && available == wanted && number(&status["replicas"]) == wanted;
     let mut text = format!("{available}/{wanted} ready");
     if !ready {
-        let why = waiting(&pods_of(connection, &now).await?);
+        let pods = pods_of(connection, &now).await?;
+        let mut why = waiting(&pods);
+        if why.is_empty() && pods.iter().any(|pod| pod["metadata"]["deletionTimestamp"].is_string()) {
+            // No container waits, so the rollout may wait for an old pod.
+            let [kind, namespace] = [&now["kind"], &now["metadata"]["namespace"]].map(|text| text.as_str().unwrap_or_default());
+            why = connection.why(kind, namespace, name).await.map(|found| found.cause).unwrap_or_default();
+        }
         if !why.is_empty() {
             text = format!("{text} ({why})");
         }

@@ -2,9 +2,10 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
+use clap::builder::styling::{AnsiColor, Style};
 use tracing_subscriber::EnvFilter;
 
-use crate::args::LogFormat;
+use crate::args::{LogFormat, Output};
 
 /// A line for the user, on standard output.
 pub(crate) fn say(line: &str) {
@@ -14,11 +15,66 @@ pub(crate) fn say(line: &str) {
 
 /// Rows of cells in columns, the titles first, on standard output.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) {
+    for (index, line) in columns(rows).into_iter().enumerate() {
+        say(&if index == 0 { paint(Tone::Strong, &line) } else { line });
+    }
+}
+
+/// Rows of cells as lines with aligned columns.
+pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    for row in rows {
+    let line = |row: &[String; N]| {
         let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        say(cells.join("   ").trim_end());
+        cells.join("   ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
+}
+
+/// Documents for a program to read, on standard output.
+pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
+    let text = match output {
+        Output::Json => documents.iter().map(|document| format!("{document:#}")).collect::<Vec<_>>().join("\n"),
+        Output::Yaml => documents.iter().map(coracle::api::yaml::to_string).collect::<Vec<_>>().join("---\n"),
+    };
+    say(text.trim_end());
+}
+
+/// The meaning of a colour. The words must carry it, too.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Tone {
+    Strong,
+    Good,
+    Warning,
+    Bad,
+}
+
+/// A text in colour on a terminal, and as it is elsewhere.
+pub(crate) fn paint(tone: Tone, text: &str) -> String {
+    let style = match tone {
+        _ if !is_lively() => Style::new(),
+        Tone::Strong => Style::new().bold(),
+        Tone::Good => AnsiColor::Green.on_default(),
+        Tone::Warning => AnsiColor::Yellow.on_default(),
+        Tone::Bad => AnsiColor::Red.on_default().bold(),
+    };
+    format!("{style}{text}{style:#}")
+}
+
+/// Ctrl-C or SIGTERM.
+pub(crate) async fn interrupted() {
+    #[cfg(unix)]
+    let terminated = async {
+        match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
+            Ok(mut signal) => drop(signal.recv().await),
+            Err(_) => std::future::pending().await,
+        }
+    };
+    #[cfg(not(unix))]
+    let terminated = std::future::pending::<()>();
+    tokio::select! {
+        _ = tokio::signal::ctrl_c() => {}
+        () = terminated => {}
     }
 }
 
@@ -37,13 +93,13 @@ pub(crate) fn note(line: &str) {
 /// What went wrong, on standard error.
 pub(crate) fn error(line: &str) {
     let mut out = std::io::stderr().lock();
-    let _ = writeln!(out, "error: {line}");
+    let _ = writeln!(out, "{} {line}", paint(Tone::Bad, "error:"));
 }
 
 /// Whether spinners and colours may be used: on a terminal, unless NO_COLOR is set.
 pub(crate) fn is_lively() -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    std::io::stdout().is_terminal() && std::io::stderr().is_terminal() && !no_color
+    std::io::stdout().is_terminal() && std::io::stderr().is_terminal() && !no_color && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
 /// Asks a question that is answered with yes or no; without a terminal the answer is no.

@@ -7,7 +7,7 @@ use coracle::{ImageDetails, ImageRecord};
 use http::Method;
 
 use crate::args::{ImageCommand, Which};
-use crate::connection::{self, Connection};
+use crate::connection::{self, Connection, encode};
 use crate::terminal::say;
 
 const PATH: &str = "/coracle/v1/images";
@@ -75,7 +75,7 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
     Ok(())
 }
 
-fn read(file: &Path) -> Result<Vec<u8>> {
+pub(super) fn read(file: &Path) -> Result<Vec<u8>> {
     std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
@@ -143,10 +143,4 @@ fn list(images: &[ImageRecord]) {
 
 fn created(image: &ImageRecord) -> &str {
     if image.created.is_empty() { "built in" } else { &image.created }
-}
-
-/// Percent-encodes a query's value.
-fn encode(text: &str) -> String {
-    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~/:".contains(byte);
-    text.bytes().map(|byte| if plain(&byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
 }

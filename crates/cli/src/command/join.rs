@@ -33,6 +33,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
     let up = Up {
         manifests: Vec::new(),
         listen: join.listen.or_else(|| last.is_none().then_some(LISTEN)),
+        background: join.background,
         name: join.name,
         lan: join.lan,
         feature_level: coracle::FEATURE_LEVEL,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use http::Method;
 use serde_json::Value;
 
-use crate::args::{Members, MembersCommand, Which};
+use crate::args::{Members, MembersCommand, OneMember, Which};
 use crate::connection::{self, Connection};
 use crate::terminal::{say, table};
 
@@ -18,22 +18,34 @@ const INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn run(members: Members) -> Result<()> {
     match members.command {
         None => list(&members.which).await,
-        Some(MembersCommand::TransferLeader { id, which }) => transfer(id, &which).await,
-        Some(MembersCommand::Remove { id, which }) => remove(id, &which).await,
-        Some(MembersCommand::Promote { id, which }) => promote(id, &which).await,
-        Some(MembersCommand::Stop { id, which }) => {
+        Some(MembersCommand::TransferLeader(one)) => transfer(id_of(&one).await?, &one.which).await,
+        Some(MembersCommand::Remove(one)) => remove(id_of(&one).await?, &one.which).await,
+        Some(MembersCommand::Promote(one)) => promote(id_of(&one).await?, &one.which).await,
+        Some(MembersCommand::Stop(one)) => {
+            let (id, which) = (id_of(&one).await?, one.which);
             change("stop", id, &which, &format!("member {id} did not stop"), |member| member["status"].is_null())
                 .await?;
             say(&format!("Member {id} is stopped."));
             Ok(())
         }
-        Some(MembersCommand::Start { id, which }) => {
+        Some(MembersCommand::Start(one)) => {
+ let (id, which) = (id_of(&one).await?, one.which);
             change("start", id, &which, &format!("member {id} did not start"), |member| !member["status"].is_null())
                 .await?;
             say(&format!("Member {id} runs."));
             Ok(())
         }
     }
+}
+
+/// A number is an id; any other text is a name.
+async fn id_of(one: &OneMember) -> Result<u64> {
+    if let Ok(id) = one.member.parse() {
+        return Ok(id);
+    }
+    let members = read(&connection::connect(&one.which).await?).await?;
+    let id = members.iter().find(|member| member["name"] == one.member).and_then(|member| member["id"].as_u64());
+    id.with_context(|| format!("no member is called {:?}; `coracle members` shows them", one.member))
 }
 
 async fn list(which: &Which) -> Result<()> {

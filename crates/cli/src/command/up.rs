@@ -11,12 +11,13 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{Audit, Docker, HostNetwork, Network, Up};
+use crate::background;
 use crate::connection::{self, Connection, ServerFile};
 use crate::descriptions;
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::progress;
-use crate::terminal::{note, say};
+use crate::terminal::{interrupted, note, say};
 
 /// How often, and how far apart, a node port is looked at before it counts as closed.
 const PORT_TRIES: u32 = 20;
@@ -45,6 +46,8 @@ const SLOW: Duration = Duration::from_secs(3);
 const INVITATION_SECONDS: u64 = 24 * 3600;
 /// Where the data directory has that token: it lets machines in, so that only the user may read it.
 const INVITATION: &str = "invitation.token";
+/// How often the connections to the other members are looked at.
+const ATTENDANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it is looked who the members are.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -238,6 +241,10 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
                     write_server(directory, listen)?;
                     answering = Some(directory);
+                    // The user may need this terminal to start the other members.
+                    if up.background.detach && coracle::last_members(directory).is_ok_and(|others| !others.is_empty()) {
+                        say(background::SETTLED);
+                    }
                 }
             }
         }
@@ -327,6 +334,7 @@ async fn serve(
     }
     let stop = stop_signal(cluster);
     let mut stop = std::pin::pin!(stop);
+    let mut announcing = std::pin::pin!(announce_members(cluster));
     let work = async {
         import(&connection, manifests).await?;
         apply(&connection, manifests).await?;
@@ -335,15 +343,28 @@ async fn serve(
     };
     tokio::select! {
         result = work => result?,
+        () = announcing.as_mut() => {}
         () = stop.as_mut() => return stopped(cluster, data_dir),
     }
-    say("Press Ctrl-C to stop.");
+    say(if up.background.unattended { background::SETTLED } else { "Press Ctrl-C to stop." });
     tokio::select! {
         () = stop => {}
+        () = announcing => {}
         () = cluster.take_orders() => {}
         () = follow_members(&connection, &path, &written.context, &entry) => {}
     }
     stopped(cluster, data_dir)
+}
+
+/// Prints a line when a member joins, is lost or comes back, when the leader changes, and when the majority does. It never ends.
+async fn announce_members(cluster: &Cluster) {
+    let mut known = cluster.attendance();
+    loop {
+        tokio::time::sleep(ATTENDANCE_INTERVAL).await;
+        for line in known.update(cluster.attendance()) {
+            say(&line);
+        }
+    }
 }
 
 /// Says how other machines join, where they can reach this one.
@@ -417,23 +438,6 @@ async fn stop_signal(cluster: &Cluster) {
     }
 }
 
-/// Ctrl-C or SIGTERM.
-async fn interrupted() {
-    #[cfg(unix)]
-    let terminated = async {
-        match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
-            Ok(mut signal) => drop(signal.recv().await),
-            Err(_) => std::future::pending().await,
-        }
-    };
-    #[cfg(not(unix))]
-    let terminated = std::future::pending::<()>();
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        () = terminated => {}
-    }
-}
-
 async fn import(connection: &Connection, manifests: &Manifests) -> Result<()> {
     for (name, file) in &manifests.images {
         super::image::import(connection, name, file).await?;
@@ -442,7 +446,7 @@ async fn import(connection: &Connection, manifests: &Manifests) -> Result<()> {
 }
 
 /// Applies the objects in order, and says of each what became of it, as kubectl does.
-async fn apply(connection: &Connection, manifests: &Manifests) -> Result<()> {
+pub(super) async fn apply(connection: &Connection, manifests: &Manifests) -> Result<()> {
     for object in &manifests.objects {
         let path = manifest::path(connection, object).await?;
         let before = connection.get(&path).await.ok();
@@ -461,7 +465,7 @@ async fn apply(connection: &Connection, manifests: &Manifests) -> Result<()> {
 }
 
 /// `deployment.apps/web`, as kubectl names objects.
-fn title(object: &Value) -> String {
+pub(super) fn title(object: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let kind = text(&object["kind"]).to_lowercase();
     let name = text(&object["metadata"]["name"]);
@@ -483,18 +487,13 @@ async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     Ok(false)
 }
 
-/// Says how to reach what runs beside this server.
-async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Path, &Written)>) -> Result<()> {
-    let own = server.strip_prefix("https://").and_then(|address| address.parse::<SocketAddr>().ok());
-    let host = own.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |own| own.ip());
-    let services = connection.get("/api/v1/services").await?;
-    for service in services["items"].as_array().into_iter().flatten() {
+/// Prints the address of each node port of a Service.
+pub(super) async fn say_addresses(connection: &Connection, host: &str, service: &Value) -> Result<()> {
         for port in service["spec"]["ports"].as_array().into_iter().flatten().filter(|port| port["protocol"] == "TCP") {
             if let Some(node_port) = port["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()) {
-                let address = SocketAddr::new(host, node_port);
                 let name = service["metadata"]["name"].as_str().unwrap_or_default();
                 if is_open(connection, node_port).await? {
-                    say(&format!("Service {name}: http://{address}"));
+                    say(&format!("Service {name}: http://{host}:{node_port}"));
                 } else {
                     say(&format!(
                         "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."
@@ -502,6 +501,14 @@ async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Pat
                 }
             }
         }
+Ok(())
+}
+
+/// Says how to reach what runs beside this server.
+async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Path, &Written)>) -> Result<()> {
+    let services = connection.get("/api/v1/services").await?;
+    for service in services["items"].as_array().into_iter().flatten() {
+        say_addresses(connection, connection::host_of(server), service).await?;
     }
     let Some((up, path, Written { context, current })) = kubectl else { return Ok(()) };
     let named = up.which.kubeconfig.as_ref().map_or_else(String::new, |_| format!(" --kubeconfig {}", path.display()));

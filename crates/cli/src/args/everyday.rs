@@ -1,0 +1,133 @@
+//! The arguments of the commands that explain a cluster, run a program in it, and keep it on a machine.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::Which;
+
+/// A form of output for programs.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Output {
+    Json,
+    Yaml,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    /// Show the pods and Services of this namespace only
+    #[arg(short, long)]
+    pub(crate) namespace: Option<String>,
+    /// Print the answer as data
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) which: Which,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Why {
+    /// KIND/NAME or KIND NAME, with the kinds as kubectl names them; a name alone is a pod
+    #[arg(value_name = "OBJECT", required = true, num_args = 1..=2)]
+    pub(crate) object: Vec<String>,
+    /// The namespace
+    #[arg(short, long, default_value = "default")]
+    pub(crate) namespace: String,
+    /// Print the answer as data
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) which: Which,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    /// A .wasm or .wat file, or the name of an image
+    #[arg(value_name = "FILE|IMAGE")]
+    pub(crate) source: String,
+    /// The arguments of the program
+    #[arg(last = true)]
+    pub(crate) arguments: Vec<String>,
+    /// The name of the Deployment and the Service; by default that of the file or image
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// The TCP port that the program listens on
+    #[arg(short, long, default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) port: u16,
+    /// The program listens on no port: create no Service and no probe
+    #[arg(long, conflicts_with = "port")]
+    pub(crate) no_service: bool,
+    /// How many pods run the program
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) replicas: u16,
+    /// A variable of the program's environment; may be given several times
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
+    pub(crate) env: Vec<(String, String)>,
+    /// The namespace
+    #[arg(short, long, default_value = "default")]
+    pub(crate) namespace: String,
+    /// Print the manifest and change nothing
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) which: Which,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Service {
+    /// Write a systemd unit, enable it and start it: for the system as root, otherwise for this user
+    Install {
+        /// Print the unit and change nothing
+        #[arg(long)]
+        print: bool,
+        /// The options of `coracle up`; without any, an installed unit keeps its options
+        #[arg(value_name = "UP OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
+    /// Stop the service and remove its unit; the cluster's data stays
+    Uninstall,
+    /// Show whether the service runs, and with which options
+    Status,
+}
+
+/// Whether a member runs without a terminal.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Background {
+    /// Run in the background, and return when the cluster is up
+    #[arg(short, long)]
+    pub(crate) detach: bool,
+    /// This process is the one in the background: `--detach` or systemd started it
+    #[arg(long, hide = true)]
+    pub(crate) unattended: bool,
+}
+
+/// A shell with completion.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Shell {
+    Bash,
+    Zsh,
+    Fish,
+}
+
+fn variable(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("write NAME=VALUE")
+}
+
+/// An address to listen at. A port alone stays on this machine: opening the cluster to a network takes an explicit address.
+pub(super) fn listen(text: &str) -> Result<SocketAddr, &'static str> {
+    let local = text.strip_prefix("localhost:").unwrap_or(text).parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
+    local.or_else(|_| text.parse()).map_err(|_| "write 6443 or localhost:6443 for this machine alone, 0.0.0.0:6443 for the network, or IP:PORT")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_alone_listens_on_the_loopback() {
+        for (text, address) in [("6443", "127.0.0.1:6443"), ("localhost:1", "127.0.0.1:1"), ("[::]:2", "[::]:2")] {
+            assert_eq!(listen(text).unwrap().to_string(), address);
+        }
+        assert!(["65536", ":6443", "localhost", ""].iter().all(|text| listen(text).is_err()));
+    }
+}

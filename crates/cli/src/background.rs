@@ -1,0 +1,96 @@
+//! `--detach`: the program starts itself again with a file as its output, and repeats that file until the member is up.
+
+use std::ffi::OsString;
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::connection;
+use crate::manifest::fingerprint;
+use crate::terminal::{interrupted, say};
+
+/// The line after which the user gets the terminal back.
+pub(crate) const SETTLED: &str = "Coracle runs in the background; `coracle down` stops it.";
+/// How often the file is read during the start.
+const INTERVAL: Duration = Duration::from_millis(25);
+/// The member empties its output file at this size, and checks the size so often.
+#[cfg(unix)]
+const OUTPUT_BYTES_MAX: i64 = 16 << 20;
+#[cfg(unix)]
+const SIZE_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Runs `up` or `join` in a process that outlives this one. `arguments` has `--detach`; `owner` tells this cluster's output from others.
+pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) -> Result<()> {
+    let path = output_path(owner)?;
+    let (output, mut reader) = open(&path).with_context(|| format!("cannot write {}", path.display()))?;
+    let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
+    command.args(arguments).arg("--unattended").stdin(input).stdout(output.try_clone()?).stderr(output);
+    let mut child = command.spawn().context("cannot start the process for the background")?;
+    let (mut line, mut failure) = (String::new(), None);
+    let mut stop = std::pin::pin!(interrupted());
+    loop {
+        // The end is noted first, so that no last line is missed.
+        let ended = child.try_wait()?;
+        while reader.read_line(&mut line)? > 0 && line.ends_with('\n') {
+            let text = line.trim_end();
+            match text.strip_prefix("error: ") {
+                Some(error) => failure = Some(error.to_owned()),
+                None => say(text),
+            }
+            if text == SETTLED {
+                say(&format!("Its output goes to {}.", path.display()));
+                return Ok(());
+            }
+            line.clear();
+        }
+        match ended {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => bail!(failure.unwrap_or_else(|| format!("the process ended with {status}; see {}", path.display()))),
+            None => {}
+        }
+        if tokio::time::timeout(INTERVAL, stop.as_mut()).await.is_ok() {
+            bail!("the start goes on in process {}; its output is in {}", child.id(), path.display());
+        }
+    }
+}
+
+/// The file is outside the data directory, which only a successful start creates.
+fn output_path(owner: &Path) -> Result<PathBuf> {
+    let folder = connection::default_data_dir()?.with_file_name("coracle-logs");
+    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    Ok(folder.join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
+}
+
+/// The file for appending, and a reader at its end. The output has a join token, so the file is private.
+fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let output = options.create(true).append(true).open(path)?;
+    let mut reader = BufReader::new(File::open(path)?);
+    reader.seek(SeekFrom::End(0))?;
+    Ok((output, reader))
+}
+
+/// The part of the process in the background: it leaves the terminal's session, and bounds its output while the member runs.
+pub(crate) async fn run(member: impl Future<Output = Result<()>>) -> Result<()> {
+    #[cfg(unix)]
+    {
+        rustix::process::setsid().context("cannot leave the terminal's session")?;
+        let mut member = std::pin::pin!(member);
+        loop {
+            if let Ok(result) = tokio::time::timeout(SIZE_INTERVAL, member.as_mut()).await {
+                return result;
+            }
+            if rustix::fs::fstat(std::io::stdout()).is_ok_and(|file| file.st_size > OUTPUT_BYTES_MAX) {
+                let _ = rustix::fs::ftruncate(std::io::stdout(), 0);
+            }
+        }
+    }
+    #[cfg(not(unix))]
+    member.await
+}

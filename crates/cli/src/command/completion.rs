@@ -1,0 +1,136 @@
+//! `coracle completion` and `coracle man`: files that are generated from the command line.
+//!
+//! `clap_complete` knows commands and options. A few lines in each script ask the hidden command `names` for the names in a cluster first.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Parser as _;
+
+use crate::args::{Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which};
+use crate::connection::{self, encode};
+use crate::help;
+use crate::terminal::say;
+
+/// Stands for the word under the cursor: the parser shows which argument that is.
+const CURSOR: &str = "\u{1}";
+/// How long a key press waits for the cluster.
+const WAIT: Duration = Duration::from_secs(3);
+
+/// The first line of the generated function in bash and zsh.
+const FUNCTION: &str = "_coracle() {\n";
+/// bash splits words at colons, which the names of images have. So the script splits the line itself.
+const BASH: &str = r#"    local line="${COMP_LINE:0:COMP_POINT}" before
+    local typed="${line##* }"
+    read -ra before <<<"${line% *}"
+    mapfile -t COMPREPLY < <(coracle names -- "${before[@]}" "$typed" 2>/dev/null)
+    if ((${#COMPREPLY[@]})); then
+        COMPREPLY=("${COMPREPLY[@]#"${typed%"$2"}"}")
+        return 0
+    fi
+"#;
+const ZSH: &str = r#"    local -a names
+    names=(${(f)"$(coracle names -- "${(@)words[1,CURRENT]}" 2>/dev/null)"})
+    (($#names)) && compadd -a names && return
+"#;
+const FISH: &str = r#"function __coracle_names
+    set -l typed (commandline -ct)
+    coracle names -- (commandline -opc) "$typed" 2>/dev/null | string match -r '.+'
+end
+complete -c coracle -f -n '__coracle_names >/dev/null' -a '(__coracle_names)'
+"#;
+
+pub(crate) fn script(shell: Shell) -> Result<()> {
+    // The generators would offer hidden commands, too.
+    let whole = help::command();
+    let visible = whole.get_subcommands().filter(|command| !command.is_hide_set());
+    let mut command = clap::Command::new("coracle").version(env!("CARGO_PKG_VERSION")).args(whole.get_arguments()).subcommands(visible);
+    let mut generated = |shell: clap_complete::Shell| {
+        let mut bytes = Vec::new();
+        clap_complete::generate(shell, &mut command, "coracle", &mut bytes);
+        String::from_utf8(bytes)
+    };
+    say(&match shell {
+        Shell::Bash => generated(clap_complete::Shell::Bash)?.replacen(FUNCTION, &format!("{FUNCTION}{BASH}"), 1),
+        Shell::Zsh => generated(clap_complete::Shell::Zsh)?.replacen(FUNCTION, &format!("{FUNCTION}{ZSH}"), 1),
+        Shell::Fish => generated(clap_complete::Shell::Fish)? + FISH,
+    });
+    Ok(())
+}
+
+pub(crate) fn man(folder: &Path) -> Result<()> {
+    let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(help::command(), folder));
+    written.with_context(|| format!("cannot write to {}", folder.display()))
+}
+
+/// A list in the cluster.
+struct Source {
+    which: Which,
+    path: String,
+    /// The JSON pointers to the list, and to the name in an item.
+    pointers: [&'static str; 2],
+    /// The text in front of each name.
+    prefix: String,
+}
+
+/// Prints the names that continue the last word of a command line.
+pub(crate) async fn names(words: &[String]) -> Result<()> {
+    let Some((typed, before)) = words.split_last().filter(|(typed, _)| !typed.starts_with('-')) else { return Ok(()) };
+    let Some(Source { which, path, pointers: [list, name], prefix }) = source(before, typed) else { return Ok(()) };
+    let answer = tokio::time::timeout(WAIT, async { connection::connect(&which).await?.get(&path).await }).await??;
+    let items = answer.pointer(list).and_then(|list| list.as_array()).into_iter().flatten();
+    let names = items.filter_map(|item| Some(format!("{prefix}{}", item.pointer(name)?.as_str()?)));
+    // bash puts a name on the command line without quotes.
+    let is_plain = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c));
+    for name in names.filter(|name| name.starts_with(typed) && is_plain(name)) {
+        say(&name);
+    }
+    Ok(())
+}
+
+fn source(before: &[String], typed: &str) -> Option<Source> {
+    use MembersCommand::{Promote, Remove, Start, Stop, TransferLeader};
+    let own = |which, list: &'static str, name| Some(Source { which, path: format!("/coracle/v1{list}"), pointers: [list, name], prefix: String::new() });
+    match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR])).ok()?.command {
+        Command::Members(Members { command: Some(Remove(one) | Promote(one) | Stop(one) | Start(one) | TransferLeader(one)), .. }) if one.member == CURSOR => {
+            own(one.which, "/members", "/name")
+        }
+        Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => own(asked.which, "/members", "/name"),
+        Command::Image(Image { command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which } }) if name == CURSOR => own(which, "/images", "/name"),
+        Command::Token(Token { command: TokenCommand::Revoke { token, which } }) if token == CURSOR => own(which, "/tokens", "/id"),
+        Command::Logs(logs) if logs.pod == CURSOR => objects(logs.which, "pod", &logs.namespace),
+        Command::Why(why) if why.object.last()? == CURSOR => match (&why.object[..], typed.split_once('/')) {
+            ([kind, _], _) => objects(why.which, kind, &why.namespace),
+            (_, Some((kind, _))) => Some(Source { prefix: format!("{kind}/"), ..objects(why.which, kind, &why.namespace)? }),
+            _ => objects(why.which, "pod", &why.namespace),
+        },
+        _ => None,
+    }
+}
+
+fn objects(which: Which, kind: &str, namespace: &str) -> Option<Source> {
+    let gvk = coracle::api::Registry::builtin().by_name(kind)?.gvk.clone();
+    let one = serde_json::json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": {"name": "one", "namespace": encode(namespace)}});
+    let path = coracle::object_path(&one).ok()?.strip_suffix("/one")?.to_owned();
+    Some(Source { which, path, pointers: ["/items", "/metadata/name"], prefix: String::new() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_argument_under_the_cursor_decides_which_names_are_offered() {
+        let path = |line: &str, typed| {
+            let words: Vec<String> = format!("coracle {line}").split(' ').map(str::to_owned).collect();
+            source(&words, typed).map(|source| source.path).unwrap_or_default()
+        };
+        assert_eq!(path("members remove --data-dir d", ""), "/coracle/v1/members");
+        assert_eq!(path("image rm", "w"), "/coracle/v1/images");
+        assert_eq!(path("token delete", ""), "/coracle/v1/tokens");
+        assert_eq!(path("why -n shop", "deploy/"), "/apis/apps/v1/namespaces/shop/deployments");
+        assert_eq!(path("why node", ""), "/api/v1/nodes");
+        assert_eq!(path("members remove desk --data-dir", ""), "");
+    }
+}

@@ -1,0 +1,190 @@
+//! `coracle run`: from a file or an image to a served address, by a Deployment and a Service.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use coracle::api::name::dns_1035_label;
+use coracle::why::Verdict;
+use http::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{image, members, status, up, why};
+use crate::args::{Run, Which};
+use crate::background;
+use crate::connection::{self, Connection};
+use crate::kubeconfig::Entry;
+use crate::manifest::{Manifests, fingerprint};
+use crate::terminal::{data, note, say};
+
+/// The label that marks the objects of this command. It replaces no others.
+const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+const MANAGER: &str = "coracle-run";
+/// How often the Deployment is looked at.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// How long a state lasts before the user hears of it.
+const QUIET: Duration = Duration::from_secs(3);
+/// How long the pods may fail in all, and how long a pull or a compilation may take.
+const FAILING_MAX: Duration = Duration::from_secs(15);
+const WAITING_MAX: Duration = Duration::from_mins(10);
+
+pub(crate) async fn run(run: Run) -> Result<()> {
+    let file = Some(Path::new(&run.source)).filter(|path| path.extension().is_some_and(|end| end == "wasm" || end == "wat"));
+    let name = run.name.clone().unwrap_or_else(|| name_of(&run.source));
+    if !dns_1035_label(&name).is_empty() {
+        bail!("{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes");
+    }
+    // The tag follows the content, so a changed file rolls out and an unchanged one does not.
+    let image = match file {
+        Some(file) => format!("coracle.local/{name}:{}", fingerprint(&image::read(file)?)),
+        None => run.source.clone(),
+    };
+    let objects = objects(&run, &name, &image, file.is_some());
+    if let Some(output) = run.output {
+        data(output, &objects);
+        if let Some(file) = file {
+            note(&format!("Each node needs the image first: coracle image import {image} {}", file.display()));
+        }
+        return Ok(());
+    }
+    let entry = running_cluster(&run.which).await?;
+    let connection = Connection::to(&entry)?;
+    for object in &objects {
+        check_is_ours(&connection, object).await?;
+    }
+    if let Some(file) = file {
+        import_everywhere(&connection, &entry, &image, file).await?;
+    }
+    up::apply(&connection, &Manifests { objects, images: Vec::new() }).await?;
+    let kinds = if run.no_service { "deployment" } else { "deployment,service" };
+    let removal = format!("kubectl delete {kinds} {name}{}", status::scope(Some(&run.namespace)));
+    if !becomes_ready(&connection, &run.namespace, &name).await? {
+        bail!("{name} is not ready, and the cluster keeps trying; run the command again with other options, or: {removal}");
+    }
+    if !run.no_service {
+        let service = connection.get(&format!("/api/v1/namespaces/{}/services/{name}", run.namespace)).await?;
+        up::say_addresses(&connection, connection.host(), &service).await?;
+    }
+    say(&format!("Remove it with: {removal}"));
+    Ok(())
+}
+
+/// `hello-world` for `target/Hello_World.wasm` and for `example.com/hello-world:1`.
+fn name_of(source: &str) -> String {
+    let last = source.rsplit(std::path::is_separator).next().unwrap_or(source);
+    let stem = last.split(['.', ':', '@']).next().unwrap_or(last);
+    stem.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-")
+}
+
+fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> {
+    let mut container = json!({"name": name, "image": image});
+    if is_imported {
+        container["imagePullPolicy"] = "Never".into();
+    }
+    if !run.arguments.is_empty() {
+        container["args"] = json!(run.arguments);
+    }
+    if !run.env.is_empty() {
+        container["env"] = run.env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+    }
+    if !run.no_service {
+        container["ports"] = json!([{"name": "main", "containerPort": run.port}]);
+        container["readinessProbe"] = json!({"tcpSocket": {"port": run.port}, "periodSeconds": 2});
+    }
+    let labels = json!({"app": name, MANAGED_BY: MANAGER});
+    let metadata = json!({"name": name, "namespace": run.namespace, "labels": labels});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+    let spec = json!({"replicas": run.replicas, "selector": {"matchLabels": labels}, "template": template});
+    let mut objects = vec![json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec})];
+    if !run.no_service {
+        // By the port's name the old pods serve on while a new port rolls out.
+        let spec = json!({"type": "NodePort", "selector": labels, "ports": [{"port": run.port, "targetPort": "main"}]});
+        objects.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}));
+    }
+    objects
+}
+
+/// Starts a cluster only where none is known. A known cluster that does not answer is an error, and no reason for a second one.
+async fn running_cluster(which: &Which) -> Result<Entry> {
+    if let Ok(entry) = connection::entry(which).await {
+        if !Connection::to(&entry)?.is_alive().await {
+            bail!("the cluster at {} does not answer; start it with `coracle up -d`", entry.server);
+        }
+        return Ok(entry);
+    }
+    say("No cluster runs; starting one.");
+    let data_dir = which.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
+    let mut arguments: Vec<OsString> = vec!["up".into(), "--detach".into(), "--data-dir".into(), data_dir.clone().into()];
+    if let Some(file) = &which.kubeconfig {
+        arguments.extend(["--kubeconfig".into(), file.into()]);
+    }
+    background::start(arguments, &data_dir, Stdio::null()).await?;
+    connection::entry(which).await
+}
+
+async fn check_is_ours(connection: &Connection, object: &Value) -> Result<()> {
+    let (code, body) = connection.send(Method::GET, &coracle::object_path(object)?, None, Vec::new()).await?;
+    if code != 404 && connection::answer(code, &body)?["metadata"]["labels"][MANAGED_BY] != MANAGER {
+        bail!("{} exists, and `coracle run` did not create it; choose another --name", up::title(object));
+    }
+    Ok(())
+}
+
+/// Each machine has a store of images of its own, and the scheduler may choose any of them.
+async fn import_everywhere(connection: &Connection, entry: &Entry, image: &str, file: &Path) -> Result<()> {
+    let servers = members::servers(&members::read(connection).await?);
+    if servers.len() < 2 {
+        return image::import(connection, image, file).await;
+    }
+    let mut failures = Vec::new();
+    for server in &servers {
+        let member = Connection::to_one(&Entry { server: server.clone(), ..entry.clone() })?;
+        failures.extend(image::import(&member, image, file).await.err().map(|error| (server, error)));
+    }
+    if failures.len() == servers.len() {
+        return Err(failures.swap_remove(0).1);
+    }
+    for (server, error) in failures {
+        note(&format!("The member at {server} lacks the image until you run this command again: {error}"));
+    }
+    Ok(())
+}
+
+/// Waits for the Deployment, and prints its explanation where it does not become ready.
+async fn becomes_ready(connection: &Connection, namespace: &str, name: &str) -> Result<bool> {
+    let (began, mut failing) = (Instant::now(), Duration::ZERO);
+    let (mut cause, mut untold) = (String::new(), None);
+    loop {
+        let explanation = connection.why("deployment", namespace, name).await?;
+        match explanation.verdict {
+            Verdict::Healthy => return Ok(true),
+            Verdict::Waiting => {}
+            Verdict::Failing | Verdict::Unknown => failing += INTERVAL,
+        }
+        if failing > FAILING_MAX || began.elapsed() > WAITING_MAX {
+            why::print(&explanation);
+            return Ok(false);
+        }
+        if explanation.cause != cause {
+            (cause, untold) = (explanation.cause, Some(Instant::now()));
+        } else if untold.take_if(|since| since.elapsed() > QUIET).is_some() {
+            say(&format!("Waiting: {cause}"));
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_comes_from_the_file_or_the_image() {
+        for source in ["../out/My_App.wasm", "localhost:5000/team/my-app:1.2", "my-app@sha256:00"] {
+            assert_eq!(name_of(source), "my-app");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! `coracle status`: the cluster on one screen. `coracle version` is here, too.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use coracle::why::{Machine, Members, Overview, Role, Tally, relative};
+use indicatif::HumanBytes;
+
+use crate::args::{Status, Which};
+use crate::connection::{self, encode};
+use crate::terminal::{Tone, columns, data, paint, say};
+
+/// How many node ports fit the screen.
+const PORTS_SHOWN: usize = 8;
+/// A disk with less than this part free gets a warning.
+const DISK_LOW_PART: u64 = 20;
+/// How long `version` waits for a cluster.
+const VERSION_WAIT: Duration = Duration::from_secs(2);
+
+pub(crate) async fn run(status: Status) -> Result<()> {
+    let connection = connection::connect(&status.which).await?;
+    let namespace = encode(status.namespace.as_deref().unwrap_or_default());
+    let answer = connection.get(&format!("/coracle/v1/status?namespace={namespace}")).await;
+    let answer = answer.with_context(|| format!("no status from {} (`coracle up` starts a member)", connection.server()))?;
+    if let Some(output) = status.output {
+        data(output, &[answer]);
+        return Ok(());
+    }
+    let Overview { now, version, created, members, machine, nodes, pods, services, unread } =
+        serde_json::from_value(answer).context("the answer is no status")?;
+    let created = created.map(|created| format!(", created {}", relative(&created, &now))).unwrap_or_default();
+    part("Cluster", [format!("Coracle {version} at {}{created}", connection.server())]);
+    part("Members", members.iter().flat_map(|members| member_lines(members, machine.as_ref(), &now)));
+    part("Nodes", nodes.iter().flat_map(tally_lines));
+    part("Pods", pods.iter().flat_map(tally_lines));
+    let ports = services.iter().take(PORTS_SHOWN).map(|port| {
+        let scheme = if port.protocol == "TCP" { "http" } else { "udp" };
+        [format!("{}/{}", port.namespace, port.name), format!("{scheme}://{}:{}", connection.host(), port.port)]
+    });
+    let more = (services.len() > PORTS_SHOWN).then(|| "`kubectl get services -A` shows the others.".to_owned());
+    part("Services", columns(&ports.collect::<Vec<_>>()).into_iter().chain(more));
+    if let Some(machine) = &machine {
+        part("Data", [disk(machine)]);
+        let ends = machine.certificates.iter().map(|one| format!("{} ends {}", one.name, relative(&one.expires, &now)));
+        part("Certificates", [ends.collect::<Vec<_>>().join(", ")]);
+    }
+    part("Not read", unread);
+    if let Some(first) = [&pods, &nodes].into_iter().flatten().find_map(|tally| tally.unwell.first()) {
+        say(&format!("\nMore: coracle why {}{}", first.subject, scope(first.namespace.as_deref())));
+    }
+    Ok(())
+}
+
+/// Lines with a title in front of the first.
+fn part(mut title: &str, lines: impl IntoIterator<Item = String>) {
+    for line in lines {
+        say(&format!("{}{line}", paint(Tone::Strong, &format!("{:14}", std::mem::take(&mut title)))));
+    }
+}
+
+fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<String> {
+    let rows = members.items.iter().map(|member| {
+        let remark = match (&member.away_since, machine) {
+            (Some(since), _) => format!("lost {}", relative(since, now)),
+            (None, Some(machine)) if member.id == members.own => format!("answers here, started {}", relative(&machine.started, now)),
+            _ => String::new(),
+        };
+        [member.name.clone(), format!("{:?}", member.role).to_lowercase(), member.address.clone().unwrap_or_default(), remark]
+    });
+    let lines = columns(&rows.collect::<Vec<_>>()).into_iter().zip(&members.items);
+    let lines = lines.map(|(line, member)| if member.role == Role::Away { paint(Tone::Bad, &line) } else { line });
+    lines.chain([members.summary.clone()]).collect()
+}
+
+fn tally_lines(tally: &Tally) -> Vec<String> {
+    let Tally { total, well, unwell } = tally;
+    if *total == 0 {
+        return vec!["none".into()];
+    }
+    let mut lines = vec![paint(if well == total { Tone::Good } else { Tone::Warning }, &format!("{well} of {total} well"))];
+    for alike in unwell.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace) {
+        let others = if alike.len() > 1 { format!(" and {} more", alike.len() - 1) } else { String::new() };
+        lines.push(format!("{}{}{others}: {}", alike[0].subject, scope(alike[0].namespace.as_deref()), alike[0].cause));
+    }
+    let hidden = total.saturating_sub(*well).saturating_sub(unwell.len());
+    lines.extend((hidden > 0).then(|| format!("and {hidden} more")));
+    lines
+}
+
+/// ` -n shop`, or nothing for the default namespace.
+pub(super) fn scope(namespace: Option<&str>) -> String {
+    namespace.filter(|namespace| *namespace != "default").map(|namespace| format!(" -n {namespace}")).unwrap_or_default()
+}
+
+fn disk(machine: &Machine) -> String {
+    let Some(directory) = &machine.data_dir else { return "in memory: nothing is kept".into() };
+    let Some((free, all)) = machine.disk_free_bytes.zip(machine.disk_bytes) else { return directory.clone() };
+    let line = format!("{directory}, {} of {} free", HumanBytes(free), HumanBytes(all));
+    if free < all / DISK_LOW_PART { paint(Tone::Bad, &format!("{line}: the disk is nearly full")) } else { line }
+}
+
+/// Prints this program's version, and the cluster's where one answers.
+pub(crate) async fn version(which: &Which) -> Result<()> {
+    let (version, level) = (env!("CARGO_PKG_VERSION"), coracle::FEATURE_LEVEL);
+    part("Program", [format!("Coracle {version} for {}/{}, feature level {level}", std::env::consts::OS, std::env::consts::ARCH)]);
+    let asked = async {
+        let connection = connection::connect(which).await.ok()?;
+        let answer = connection.get("/version").await.ok()?;
+        Some(format!("Kubernetes {} at {}", answer["gitVersion"].as_str()?, connection.server()))
+    };
+    let cluster = tokio::time::timeout(VERSION_WAIT, asked).await.ok().flatten();
+    part("Cluster", [cluster.unwrap_or_else(|| "none answers".into())]);
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! `coracle why`: prints a member's explanation of an object, the cause first.
+
+use anyhow::Result;
+use coracle::why::{Explanation, Moment, Verdict, relative};
+
+use crate::args::Why;
+use crate::connection;
+use crate::terminal::{Tone, data, paint, say};
+
+pub(crate) async fn run(why: Why) -> Result<()> {
+    let object = why.object.join("/");
+    let (kind, name) = object.split_once('/').unwrap_or(("pod", &object));
+    let explanation = connection::connect(&why.which).await?.why(kind, &why.namespace, name).await?;
+    match why.output {
+        Some(output) => data(output, &[serde_json::to_value(explanation)?]),
+        None => print(&explanation),
+    }
+    Ok(())
+}
+
+pub(super) fn print(explanation: &Explanation) {
+    let Explanation { verdict, cause, details, advice, changes, timeline, logs, unread, now, .. } = explanation;
+    let tone = match verdict {
+        Verdict::Healthy => Tone::Good,
+        Verdict::Waiting | Verdict::Unknown => Tone::Warning,
+        Verdict::Failing => Tone::Bad,
+    };
+    say(&paint(tone, cause));
+    for detail in details {
+        say(detail);
+    }
+    let mut steps = Vec::new();
+    for step in advice {
+        steps.push(step.text.clone());
+        steps.extend(step.command.iter().map(|command| format!("    {}", paint(Tone::Strong, command))));
+    }
+    section("What to do", &steps);
+    section("What changed", &history(changes, now));
+    for log in logs {
+        section(&format!("Last lines of container {}, {}", log.container, log.instance), &log.lines);
+    }
+    if *verdict != Verdict::Healthy {
+        section("Timeline", &history(timeline, now));
+    }
+    section("Not read", unread);
+}
+
+fn section(title: &str, lines: &[String]) {
+    if !lines.is_empty() {
+        say(&format!("\n{}\n  {}", paint(Tone::Strong, &format!("{title}:")), lines.join("\n  ")));
+    }
+}
+
+/// The names of pods are long, so an object is named only where it differs from the line before.
+fn history(moments: &[Moment], now: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for run in moments.chunk_by(|one, next| one.object == next.object) {
+        lines.push(run[0].object.clone());
+        lines.extend(run.iter().map(|moment| {
+            let line = format!("{:>11}  {}", relative(&moment.time, now), moment.text);
+            if moment.warning { paint(Tone::Warning, &line) } else { line }
+        }));
+    }
+    lines
+}

@@ -1,0 +1,100 @@
+//! The command line as users read it: commands in groups, and examples. Help, man pages and completion all come from [`command`].
+
+use std::fmt::Write as _;
+
+use clap::builder::Styles;
+use clap::{Command, CommandFactory as _};
+
+use crate::args::Args;
+
+/// The groups of commands. A command that no group names appears in the last one.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Start and stop", &["up", "down", "service"]),
+    ("Programs", &["run", "image"]),
+    ("Look", &["status", "why", "logs", "dashboard"]),
+    ("Several machines", &["join", "token", "members", "settings"]),
+    ("Access and data", &["kubeconfig", "user", "snapshot", "recover", "keys"]),
+    ("More", &[]),
+];
+
+/// The first examples appear in the main help, and each one in the help of its command.
+const MAIN_EXAMPLES: usize = 4;
+const EXAMPLES: &[(&str, &str)] = &[
+    ("up -d", "Start a cluster in the background"),
+    ("run hello.wasm", "Serve a WebAssembly program"),
+    ("status", "See how the cluster stands"),
+    ("why deployment/hello", "Explain a failure"),
+    ("up -f manifests/", "Start a cluster and apply a folder"),
+    ("up --listen 0.0.0.0:6443", "Let other machines join"),
+    ("up --memory --listen 7443", "Start a second cluster that keeps nothing"),
+    ("down --delete-data", "Stop the cluster and delete its state"),
+    ("service install --listen 0.0.0.0:6443", "Start this member with the machine"),
+    ("run nginx --port 80 --replicas 3", "Serve a container image"),
+    ("run hello.wasm -o yaml", "Print the manifest"),
+    ("image import hello:1 hello.wasm", "Give this machine's node an image"),
+    ("why svc/web -n shop", "Find out why a Service does not answer"),
+    ("logs web --instance first", "Read the first failure of a crash loop"),
+    ("join 192.168.1.10:6443 --token TOKEN -d", "Join, and run in the background"),
+    ("token create --ttl 10m --uses 1", "Invite one machine"),
+    ("members remove kitchen", "Give up a lost machine"),
+    ("settings --node-grace 10s --pod-toleration 20s", "Replace a lost machine's pods sooner"),
+    ("kubeconfig --server laptop", "Point kubectl at another member"),
+    ("user add jane --group developers", "Write jane.kubeconfig"),
+    ("snapshot save monday.backup", "Back up the running cluster"),
+];
+
+/// The whole command line.
+pub(crate) fn command() -> Command {
+    let command = Args::command().mut_subcommands(|command| {
+        let own = EXAMPLES.iter().filter(|(line, _)| line.split(' ').next() == Some(command.get_name()));
+        let own: Vec<_> = own.copied().collect();
+        if own.is_empty() { command } else { command.after_help(examples(&own)) }
+    });
+    let mut rest: Vec<&Command> = command.get_subcommands().filter(|command| !command.is_hide_set()).collect();
+    let mut groups = String::new();
+    let literal = *Styles::styled().get_literal();
+    for (title, names) in GROUPS {
+        let place = |command: &Command| names.iter().position(|name| *name == command.get_name());
+        let mut group: Vec<&Command> = rest.extract_if(.., |command| names.is_empty() || place(command).is_some()).collect();
+        group.sort_by_key(|command| place(command));
+        groups.push_str(&heading(title));
+        for command in group {
+            let about = command.get_about().cloned().unwrap_or_default();
+            let _ = writeln!(groups, "  {literal}{:12}{literal:#}{about}", command.get_name());
+        }
+        groups.push('\n');
+    }
+    let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{}{{options}}{{after-help}}", heading("Options"));
+    command.help_template(template).after_help(examples(&EXAMPLES[..MAIN_EXAMPLES]))
+}
+
+fn heading(title: &str) -> String {
+    let style = *Styles::styled().get_header();
+    format!("{style}{title}:{style:#}\n")
+}
+
+fn examples(examples: &[(&str, &str)]) -> String {
+    let width = examples.iter().map(|(line, _)| line.len()).max().unwrap_or(0);
+    let lines: Vec<String> = examples.iter().map(|(line, purpose)| format!("  coracle {line:width$}  # {purpose}")).collect();
+    heading("Examples") + &lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_example_is_a_valid_command() {
+        for (line, _) in EXAMPLES {
+            command().try_get_matches_from(format!("coracle {line}").split(' ')).expect(line);
+        }
+    }
+
+    #[test]
+    fn the_help_lists_every_visible_command_once() {
+        let help = command().render_help().to_string();
+        for one in command().get_subcommands() {
+            assert_eq!(help.matches(&format!("\n  {} ", one.get_name())).count(), usize::from(!one.is_hide_set()), "{help}");
+        }
+    }
+}

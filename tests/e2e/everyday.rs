@@ -1,0 +1,60 @@
+//! A day with the program alone: a cluster in the background, a served program, a failure and its explanation.
+
+use std::process::Command;
+
+use crate::harness::{Cluster, Guest, eventually, finish, http_get, program};
+use crate::tests;
+
+tests! {
+    a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [Kubectl],
+}
+
+/// Stops the process in the background, also after a failed assertion.
+struct Detached(Cluster);
+
+impl Drop for Detached {
+    fn drop(&mut self) {
+        self.0.coracle(&["down", "--data-dir", "data"]);
+    }
+}
+
+fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
+    let detached = Detached(Cluster::elsewhere());
+    let user = &detached.0;
+    let coracle = |line: &str| user.coracle(&line.split(' ').collect::<Vec<_>>());
+    let up = format!("up -d --data-dir data --docker off --host-network off --listen {}:0", user.ip());
+    assert!(coracle(&format!("{up} -f absent.yaml")).fails().starts_with("error: cannot read absent.yaml"));
+    assert!(coracle(&up).ok().contains("Coracle runs in the background"));
+    assert!(coracle(&up).ok().starts_with("The cluster runs already"));
+
+    std::fs::write(user.path("web.wasm"), coracle_cli::BUILTIN_IMAGES[0].1).expect("a file is written");
+    let run = "run web.wasm --port 3000 --replicas 2 -e GREETING=Ahoy -e DB_HOST=db -e DB_USER=express -e DB_PASSWORD=correct-horse";
+    assert!(coracle(&format!("{run} -o yaml")).ok().contains("\n---\n"));
+    let ran = coracle(run).ok();
+    assert!(ran.contains("deployment.apps/web created"), "{ran}");
+    let address = ran.lines().find_map(|line| line.strip_prefix("Service web: http://")).expect(&ran);
+    assert!(eventually("the address answers", || http_get(address, "/")).contains("Ahoy"));
+    assert!(coracle(run).ok().contains("deployment.apps/web unchanged"));
+    assert!(coracle("run web.wasm --name kubernetes").fails().contains("service/kubernetes exists"));
+
+    user.import("broken:1", &Guest::new().print("no database\n").exit(2).wat());
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {restartPolicy: Never,
+        containers: [{name: c, image: 'broken:1'}]}}";
+    user.write("pod.yaml", pod);
+    user.kubectl("apply -f pod.yaml");
+    eventually("the cause is the first line", || {
+        let why = coracle("why pod/broken").ok();
+        if why.starts_with("Container c exits with code 2 after it prints: no database\n") { Ok(()) } else { Err(why) }
+    });
+    let status = coracle("status").ok();
+    for part in ["leader", "2 of 3 well", "pod/broken: Container c exits with code 2.", address, " free", "server ends in 36"] {
+        assert!(status.contains(part), "{part}: {status}");
+    }
+
+    let script = r#"coracle() { "$0" "$@"; }; eval "$(coracle completion bash)"
+        COMP_LINE='coracle why deploy/w' COMP_POINT=20; _coracle coracle deploy/w why; echo "${COMPREPLY[@]}""#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", script]).arg(program(user.directory()).get_program()).env("KUBECONFIG", user.kubeconfig());
+    assert_eq!(finish(bash).ok(), "deploy/web\n");
+    assert_eq!(coracle("down").ok(), "The cluster is stopped.\n");
+}
