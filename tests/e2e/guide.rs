@@ -1,15 +1,17 @@
 //! The beginner's walk: apply a Deployment, look at it, break it in the two ways everybody meets first, and heal it.
 
+use std::process::Command;
 use std::time::Duration;
 
 use expect_test::{Expect, expect};
 use serde_json::{Value, json};
 
-use crate::harness::{Embedded, Mask, User, eventually_within};
+use crate::harness::{Embedded, Mask, User, eventually, eventually_within, http_get};
 use crate::tests;
 
 tests! {
     a_beginner_deploys_breaks_and_heals_an_application: [Kubectl],
+    the_program_of_the_readme_answers_after_the_commands_of_the_readme: [Kubectl],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
@@ -32,6 +34,33 @@ fn a_beginner_deploys_breaks_and_heals_an_application() {
     events_tell_what_happened(&cluster);
     an_image_that_is_not_there_backs_off_and_its_import_heals(&cluster);
     a_wrong_password_loops_and_the_right_one_heals(&cluster);
+}
+
+fn the_program_of_the_readme_answers_after_the_commands_of_the_readme() {
+    let readme = include_str!("../../README.md");
+    let (_, section) = readme.split_once("### Bring your own program").expect("the README has the section");
+    let block = |language: &str| {
+        section.split("```").find_map(|block| block.strip_prefix(language)).expect("the section has the block")
+    };
+    let cluster = Embedded::up();
+    cluster.write("hello.rs", block("rust"));
+    let mut page = String::new();
+    for command in block("console").lines().filter_map(|line| line.strip_prefix("$ ")) {
+        match command.split_whitespace().collect::<Vec<_>>().as_slice() {
+            ["rustc", arguments @ ..] => {
+                let status = Command::new("rustc").args(arguments).current_dir(cluster.directory()).status();
+                assert!(status.expect("rustc runs").success(), "the program does not build");
+            }
+            ["coracle", arguments @ ..] => drop(cluster.coracle(arguments).ok()),
+            ["kubectl", arguments @ ..] => drop(cluster.run(arguments).ok()),
+            ["curl", url] => {
+                let address = url.replace("http://127.0.0.1", &cluster.ip().to_string());
+                page = eventually("the program answers", || http_get(&address, "/"));
+            }
+            _ => panic!("the test cannot run `{command}`"),
+        }
+    }
+    assert!(page.contains("Hello from hello-"), "{page}");
 }
 
 fn deploys(cluster: &User) {

@@ -17,7 +17,7 @@ pub(crate) fn read(path: &str) -> String {
 }
 
 /// The files of a kind, as paths from the top, without what is built.
-fn files(extension: &str) -> Vec<String> {
+pub(crate) fn files(extension: &str) -> Vec<String> {
     fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).expect("a folder can be read") {
             let path = entry.expect("an entry can be read").path();
