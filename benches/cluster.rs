@@ -2,7 +2,7 @@
 //!
 //! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, members (or members-writes, members-idle, members-catch-up,
 //! members-failover), network (or network-proxy, network-dns, network-services), containers (or containers-start, containers-many,
-//! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-density, wasm-cpu, wasm-hostile, wasm-shares); all of them without an argument.
+//! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero); all of them without an argument.
 //! Times are real, on this machine as it is now: the figures of a busy one are worse, the CPU times less so.
 
 use std::process::ExitCode;

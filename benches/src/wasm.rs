@@ -11,6 +11,7 @@ use anyhow::{Context as _, ensure};
 use crate::{Report, cpu};
 
 mod density;
+mod from_zero;
 mod hostile;
 mod port;
 mod serving;
@@ -20,8 +21,16 @@ mod short;
 pub use serving::{ARGUMENT, main};
 
 /// What can be measured of WebAssembly, each by its own name; `wasm` is all of them.
-pub const PARTS: [&str; 7] =
-    ["wasm-start", "wasm-short", "wasm-http", "wasm-hostile", "wasm-shares", "wasm-density", "wasm-cpu"];
+pub const PARTS: [&str; 8] = [
+    "wasm-start",
+    "wasm-short",
+    "wasm-http",
+    "wasm-hostile",
+    "wasm-shares",
+    "wasm-density",
+    "wasm-cpu",
+    "wasm-from-zero",
+];
 
 /// How long a part may take.
 const PART_MAX: Duration = Duration::from_mins(5);
@@ -38,7 +47,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool, target:
         })
         .await?;
     }
-    if wanted("wasm-http") || wanted("wasm-hostile") || wanted("wasm-shares") || wanted("wasm-density") {
+    if ["wasm-http", "wasm-hostile", "wasm-shares", "wasm-density", "wasm-from-zero"].into_iter().any(&wanted) {
         let guests = tokio::task::block_in_place(|| build(target))?;
         if wanted("wasm-http") {
             in_time("wasm-http", serving::measure(report, &guests)).await?;
@@ -48,6 +57,9 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool, target:
         }
         if wanted("wasm-shares") {
             in_time("wasm-shares", shares::measure(report, &guests)).await?;
+        }
+        if wanted("wasm-from-zero") {
+            in_time("wasm-from-zero", from_zero::measure(report, &guests)).await?;
         }
         if wanted("wasm-density") {
             in_time("wasm-density", density::measure(report, &guests)).await?;

@@ -1,6 +1,7 @@
 //! What the tests share: their runner, clusters in this process and in others, kubectl, and waiting for what has to become true.
 
 mod address;
+mod browser;
 mod cluster;
 mod docker;
 mod embedded;
@@ -22,6 +23,7 @@ mod turns;
 mod user;
 mod wait;
 
+pub(crate) use browser::Browser;
 pub(crate) use cluster::{Cluster, Options};
 pub(crate) use docker::{Docker, IMAGE};
 pub(crate) use embedded::Embedded;

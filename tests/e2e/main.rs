@@ -17,6 +17,7 @@ mod cli;
 mod commands;
 mod container_abuse;
 mod containers;
+mod dashboard;
 mod disk;
 mod endurance;
 mod engines;
@@ -39,6 +40,7 @@ mod network;
 mod pods;
 mod registry;
 mod rollout;
+mod scale_to_zero;
 mod services;
 mod sessions;
 mod starts;
@@ -62,6 +64,7 @@ fn main() -> ExitCode {
         commands::TESTS,
         container_abuse::TESTS,
         containers::TESTS,
+        dashboard::TESTS,
         disk::TESTS,
         engines::TESTS,
         extensions::TESTS,
@@ -83,6 +86,7 @@ fn main() -> ExitCode {
         pods::TESTS,
         registry::TESTS,
         rollout::TESTS,
+        scale_to_zero::TESTS,
         services::TESTS,
         sessions::TESTS,
         starts::TESTS,

@@ -24,6 +24,7 @@ pub mod quantity;
 pub mod registry;
 mod request;
 pub mod resources;
+pub mod scale_to_zero;
 pub mod schema;
 pub mod selector;
 pub mod settings;

@@ -53,6 +53,8 @@ pub(crate) enum Command {
     Recover(Recover),
     /// The log of a container, earlier instances included
     Logs(Logs),
+    /// Open the cluster's page in the browser
+    Dashboard(crate::command::dashboard::Dashboard),
     /// What `up` has Docker Engine run where it may not change the machine's network itself
     #[command(hide = true)]
     HostNetworkHelper,

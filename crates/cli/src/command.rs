@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 
 use crate::args::{Args, Command};
 
+pub(crate) mod dashboard;
 mod down;
 mod image;
 mod join;
@@ -22,6 +23,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     match args.command {
         Command::Up(up) => up::run(up).await,
         Command::Down(down) => down::run(down).await,
+        Command::Dashboard(dashboard) => dashboard::run(dashboard).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => join::run(join).await,
         Command::Keys(keys) => keys::run(keys.command),

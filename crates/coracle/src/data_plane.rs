@@ -9,7 +9,8 @@ use coracle_base::{Now, Rng};
 use coracle_network::dialer::PodPort;
 use coracle_network::dns;
 use coracle_network::ingress::{self, IngressTls};
-use coracle_network::{Api, Opens, Pods, Range, Responding, services};
+use coracle_network::traffic::ServiceTraffic;
+use coracle_network::{Api, Opens, Pods, Range, Responding, scale_to_zero, services};
 use coracle_node::runtime::{Connecting, Runtime};
 
 use crate::clock::Clock;
@@ -91,6 +92,13 @@ pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
     (pods, Range { network: options.service_network, prefix: options.service_prefix })
 }
 
+/// The traffic through all members, and whether every living member has answered.
+pub(crate) async fn traffic(process: &Process) -> (Vec<ServiceTraffic>, bool) {
+    let others = process.peers.traffic().await;
+    let is_complete = others.iter().all(Option::is_some);
+    (others.into_iter().flatten().flatten().chain(process.data_plane.traffic.report()).collect(), is_complete)
+}
+
 /// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS
 /// where the member serves it at one of this machine.
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
@@ -103,6 +111,15 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
             services::serve(Arc::clone(&plane), address, opens, Arc::clone(&site.open_ports)),
         );
     }
+    let process = Arc::clone(&member.process);
+    let gather = move || {
+        let process = Arc::clone(&process);
+        async move {
+            let (reports, is_complete) = traffic(&process).await;
+            is_complete.then_some(reports)
+        }
+    };
+    member.spawn("scale to zero", scale_to_zero::serve(Arc::clone(&plane), gather));
     let options = settings.ingress;
     if options.http.is_some() || options.https.is_some() {
         let tls = IngressTls { provider: tls::provider(), default: tls::self_signed(DEFAULT_HOST)? };

@@ -25,6 +25,7 @@ use stall::{Movement, Moving};
 mod admin;
 mod audited;
 pub(crate) mod body;
+pub(crate) mod dashboard;
 pub(crate) mod fair;
 pub(crate) mod listen;
 mod stall;
@@ -41,7 +42,10 @@ pub(crate) struct Trusted(pub(crate) UserInfo);
 
 /// Who a connection's verified client certificate is about.
 #[derive(Clone, Debug)]
-pub(crate) struct Certified(UserInfo);
+pub(crate) struct Certified {
+    user: UserInfo,
+    expires: coracle_base::Timestamp,
+}
 
 /// A request that came over a socket: what clients may take is counted, and how its connection moves is watched.
 #[derive(Clone, Debug)]
@@ -69,7 +73,7 @@ async fn handle(process: Arc<Process>, request: http::Request<Body>) -> Response
     let outside = parts.extensions.get::<Outside>().cloned();
     let id = process.fork_rng().uuid();
     let mut response = match serve(&process, &mut parts, body, &id).await {
-        Ok(response) => response,
+        Ok(response) => dashboard::end_with_session(&process, &parts, response),
         Err(status) => body::plain(status.into()),
     };
     if let Ok(id) = HeaderValue::from_str(&id) {
@@ -100,19 +104,23 @@ async fn serve(
         };
         return audited.ended(answered).await;
     }
+    if let Some(file) = dashboard::files::respond(parts) {
+        return file;
+    }
     let token = websocket::take_token(&mut parts.headers);
     // A proxy before this server may have credentials of its own in the header, such as `Basic`: the token of a WebSocket counts beside them.
-    let authorization = parts.headers.get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let authorization = authorization.filter(|text| text.starts_with("Bearer "));
-    let user = match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
-        (Some(trusted), _) => Ok(trusted.0.clone()),
-        (None, Some(certified)) => Ok(certified.0.clone()),
-        (None, None) => token.and_then(|token| {
-            let named = token.map(|token| format!("Bearer {token}"));
-            let authorization = authorization.or(named.as_deref());
-            process.access.authenticator.user(authorization, &process.view(), process.now().wall)
-        }),
-    };
+    let authorization = token.map(|token| {
+        dashboard::bearer(parts).map(str::to_owned).or_else(|| token.map(|token| format!("Bearer {token}")))
+    });
+    let session = dashboard::authenticate(process, parts, authorization.as_ref().ok().and_then(Option::as_deref));
+    let user =
+        session.unwrap_or_else(|| match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
+            (Some(trusted), _) => Ok(trusted.0.clone()),
+            (None, Some(certified)) => Ok(certified.user.clone()),
+            (None, None) => {
+                process.access.authenticator.user(authorization?.as_deref(), &process.view(), process.now().wall)
+            }
+        });
     let user = match user {
         Ok(user) => user,
         Err(status) => return Err(audited::sent_away(process, parts, audit_id, status).await),
@@ -150,6 +158,9 @@ async fn answer(
     }
     let counted = parts.extensions.get::<Outside>().is_some() && !is_always_answered(&path);
     let mut turn = if counted { Some(process.access.requests.take(&user.name).await?) } else { None };
+    if let Some(route) = path.strip_prefix(dashboard::ROUTES) {
+        return dashboard::serve(process, parts, route, &user, body).await;
+    }
     let client = user.name.clone();
     if path == "/metrics" || path.starts_with("/coracle/") {
         return admin::serve(process, parts, &path, &user, body).await;
@@ -212,7 +223,7 @@ async fn answer(
         Answer::Tunnel(tunnel) => {
             audited.streams();
             let place = place()?;
-            let response = if let Some((network, member)) = tunnel::elsewhere(process, &tunnel) {
+            let mut response = if let Some((network, member)) = tunnel::elsewhere(process, &tunnel) {
                 network.pass_on(member, &user, parts, passed_on, place.clone()).await?
             } else {
                 // What asks for a WebSocket with a pod is the pod's to answer.
@@ -223,6 +234,7 @@ async fn answer(
                 };
                 tunnel::respond(process, tunnel, websocket, (parts, place.clone()), passed_on).await?
             };
+            dashboard::sandbox(parts, &mut response);
             Ok(response.map(|body| body::holding(body, place)))
         }
     }

@@ -19,7 +19,9 @@ use coracle_network::dialer::Turns;
 use coracle_network::dns::Upstream;
 #[cfg(target_os = "linux")]
 use coracle_network::host_network::Hands;
+use coracle_network::scale_to_zero::Scaler;
 use coracle_network::services::OpenPorts;
+use coracle_network::traffic::Traffic;
 use coracle_raft::{Config, MemberId};
 use coracle_store::{Store, StoreOptions};
 use tokio::net::TcpListener;
@@ -71,6 +73,7 @@ pub(crate) struct Site {
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
     pub(crate) open_ports: Arc<OpenPorts>,
+    pub(crate) traffic: Arc<Traffic>,
     /// What members of an in-memory cluster keep while they are stopped.
     pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
     /// The address of each member of this process, once it had one: it comes back to it.
@@ -228,6 +231,8 @@ impl Member {
                 pods: Arc::new(Ways { nodes: Arc::clone(&site.nodes), peers: Arc::clone(&site.peers) }),
                 api: Arc::new(ApiServer { process: process.clone(), clock: site.clock, rng: Arc::clone(&rng) }),
                 turns: Turns::default(),
+                traffic: Arc::clone(&site.traffic),
+                scaler: Scaler::default(),
                 upstream: Upstream::new(site.settings.dns_upstreams.clone(), service_range),
                 shutdown: shutdown.clone(),
             }),
@@ -235,6 +240,7 @@ impl Member {
             options: Arc::clone(&options),
             access: Access {
                 authenticator,
+                sessions: http::dashboard::Sessions::default(),
                 authority: site.identity.authority.clone(),
                 requests: FairQueue::new(site.settings.limits.clone()),
                 audit: site.audit.clone(),

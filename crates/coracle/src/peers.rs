@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apiserver::NodeUsage;
 use coracle_engine::{MemberRecord, PeerMessage};
+use coracle_network::traffic::ServiceTraffic;
 use coracle_raft::{MemberId, Membership, SnapshotMark, Status};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -124,6 +125,13 @@ impl Peers {
         let Some(network) = self.network.get() else { return Vec::new() };
         let asked = network.roster.others(network.me).into_iter().map(|member| network.usage(member));
         join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// The traffic through each other machine that is not silent; `None` for one that does not answer.
+    pub(crate) async fn traffic(&self) -> Vec<Option<Vec<ServiceTraffic>>> {
+        let Some(network) = self.network.get() else { return Vec::new() };
+        let living = network.roster.others(network.me).into_iter().filter(|member| !network.is_silent(*member));
+        join_all(living.map(|member| network.measured(member, "/traffic"))).await
     }
 
     /// The member on another machine that a node belongs to, and the way there.

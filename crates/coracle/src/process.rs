@@ -24,6 +24,7 @@ use crate::auth::Authenticator;
 use crate::brain::{Message, Settled};
 use crate::clock::Clock;
 use crate::extensions::Extensions;
+use crate::http::dashboard::Sessions;
 use crate::http::fair::{FairQueue, Turn};
 use crate::images::Images;
 use crate::join::Gate;
@@ -70,6 +71,7 @@ pub(crate) enum Answer {
 #[derive(Debug)]
 pub(crate) struct Access {
     pub(crate) authenticator: Authenticator,
+    pub(crate) sessions: Sessions,
     pub(crate) authority: Authority,
     /// The bounds on requests.
     pub(crate) requests: Arc<FairQueue>,

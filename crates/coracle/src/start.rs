@@ -103,6 +103,7 @@ pub(crate) async fn start(options: ClusterBuilder) -> Result<Cluster, Error> {
         nodes: Arc::default(),
         images: Arc::default(),
         logs: Arc::default(),
+        traffic: Arc::default(),
         open_ports: Arc::default(),
         disks: Mutex::default(),
         addresses: RwLock::new(addresses),

@@ -264,6 +264,12 @@ pub(crate) fn user_of(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     Some(UserInfo { name, groups, ..UserInfo::default() })
 }
 
+/// The end of a certificate's validity.
+pub(crate) fn valid_until(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    Some(Timestamp::from_nanos(certificate.validity().not_after.timestamp().saturating_mul(1_000_000_000)))
+}
+
 pub(crate) fn name(common: &str, organization: Option<&str>) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common);

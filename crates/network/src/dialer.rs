@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
-use coracle_api::{Object, ObjectKey, Uid};
+use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_node::runtime::{ByteStream, Destination, OpenError, Runtime, StreamSpec};
 use coracle_store::View;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,8 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use crate::DataPlane;
 use crate::dns;
+use crate::scale_to_zero::{self, Hold};
+use crate::traffic::Open;
 
 mod datagrams;
 mod endpoints;
@@ -30,10 +32,9 @@ mod policy;
 mod turns;
 
 pub(crate) use datagrams::{DATAGRAM_MAX, dial_datagrams, read_datagram, still_takes, write_datagram};
-use endpoints::Unroutable;
+use endpoints::{Candidates, Unroutable};
 pub(crate) use endpoints::{
-    Endpoint, Published, Service, external_name, has_endpoints, published, published_in, ready_on, service, service_at,
-    service_port,
+    Endpoint, Published, Service, external_name, published, published_in, ready_on, service, service_at, service_port,
 };
 use guests::{UNREACHABLE, is_reachable, plain};
 pub use guests::{datagrams_from_pod, resolve};
@@ -211,8 +212,35 @@ pub async fn dial_from_pod(plane: &Arc<DataPlane>, from: &Uid, to: &Destination)
 
 /// A connection to a port of a service. When the endpoint ends before it has begun with what was sent, another takes over.
 pub(crate) async fn dial_service(plane: &Arc<DataPlane>, to: ServicePort) -> Result<ByteStream, OpenError> {
+    let open = count(plane, &to);
     let first = connect(plane, &to).await?;
-    Ok(service_stream(plane, to, first))
+    Ok(open.with(service_stream(plane, to, first)))
+}
+
+/// Counts a connection as open until the result is dropped.
+fn count(plane: &DataPlane, to: &ServicePort) -> Open {
+    let pod = if let End::Pod(pod) = &to.from { Some(pod) } else { None };
+    plane.traffic.begin(&plane.view(), &to.service, pod)
+}
+
+/// Whether a port has an endpoint that takes connections, or a connection would start one.
+pub(crate) fn has_endpoints(plane: &DataPlane, to: &ServicePort) -> bool {
+    endpoints::candidates(&plane.view(), to).is_ok() || scale_to_zero::is_scaled(plane, &to.service)
+}
+
+/// The endpoints of a port, and the last change of EndpointSlices. Waits for the first endpoint of a Service that scales to zero.
+async fn candidates(hold: &mut Hold<'_>, to: &ServicePort) -> Result<(Candidates, Revision), OpenError> {
+    loop {
+        let view = hold.demand();
+        match endpoints::candidates(&view, to) {
+            Ok(candidates) => return Ok((candidates, view.last_change(&ENDPOINT_SLICES))),
+            Err(Unroutable::Endpoints(_)) if hold.is_scaled => {}
+            Err(Unroutable::LocalEndpoints(_)) if hold.expects_pods => {}
+            Err(error) => return Err(refused(&view, to, &error)),
+        }
+        drop(view);
+        hold.wait().await?;
+    }
 }
 
 /// A connection that outlives the endpoint that it has first.
@@ -301,11 +329,9 @@ async fn reach<T>(
     }
     let deadline = Instant::now() + ENDPOINTS_WAIT;
     let mut views = plane.views.clone();
+    let mut hold = Hold::new(plane, &to.service);
     loop {
-        let view = views.borrow_and_update().clone();
-        let seen = view.last_change(&ENDPOINT_SLICES);
-        let candidates = endpoints::candidates(&view, to).map_err(|error| refused(&view, to, &error))?;
-        drop(view);
+        let (candidates, seen) = candidates(&mut hold, to).await?;
         let affinity = candidates.affinity;
         let (mut last, mut is_denied) = (OpenError("connection refused".into()), true);
         let mut order = plane.turns.order(to, candidates, Instant::now());
@@ -331,6 +357,10 @@ async fn reach<T>(
         }
         if is_denied {
             return Err(last);
+        }
+        if hold.expects_pods {
+            hold.wait().await?;
+            continue;
         }
         let news = views.wait_for(|view| view.last_change(&ENDPOINT_SLICES) != seen);
         match tokio::time::timeout_at(deadline, news).await {

@@ -232,7 +232,7 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
         return Err(format!("no service port {port} found for service {name:?}"));
     }
     let to = ServicePort::for_api_server(service, port);
-    if !dialer::has_endpoints(&view, &to) {
+    if !dialer::has_endpoints(plane, &to) {
         return Err(format!("no endpoints available for service {name:?}"));
     }
     dialer::dial_service(plane, to).await.map_err(|error| error.0)

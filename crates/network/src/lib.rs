@@ -4,7 +4,7 @@
 //! ([`ingress`]), the cluster's DNS ([`dns`]), the host's network (`host_network`) and clients of the API server ([`tunnel`]) are ways to
 //! the dialer. All of them work over one [`DataPlane`].
 //!
-//! This crate reads the state in views and writes nothing but status and Events, through the API. It does not know consensus, the API
+//! This crate reads the state in views and writes only status, Events and the replicas of [`scale_to_zero`], through the API. It does not know consensus, the API
 //! server's handlers or how members talk to each other: the driver gives it [`Pods`] and [`Api`].
 
 pub mod accept;
@@ -19,9 +19,11 @@ pub mod ingress;
 mod plane;
 mod range;
 mod reporter;
+pub mod scale_to_zero;
 pub mod services;
 #[cfg(test)]
 mod testing;
+pub mod traffic;
 pub mod tunnel;
 
 pub use ending::Ending;

@@ -15,6 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::Range;
 use crate::dialer::{PodPort, Turns};
 use crate::dns::Upstream;
+use crate::scale_to_zero::Scaler;
+use crate::traffic::Traffic;
 
 /// The data plane of one member. The driver makes one for each member.
 #[derive(Debug)]
@@ -37,6 +39,10 @@ pub struct DataPlane {
     pub api: Arc<dyn Api>,
     /// The order in which endpoints of Services are tried.
     pub turns: Turns,
+    /// The counters of connections to Services.
+    pub traffic: Arc<Traffic>,
+    /// The held connections, and the Deployments that they start.
+    pub scaler: Scaler,
     /// The resolvers for names outside the cluster.
     pub upstream: Upstream,
     /// Cancelled when the member stops: everything that is served here ends.

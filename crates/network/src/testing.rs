@@ -23,6 +23,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 #[track_caller]
 fn resource(kind: &str) -> GroupResource {
     match kind {
+        "Deployment" => r::DEPLOYMENTS,
         "EndpointSlice" => r::ENDPOINT_SLICES,
         "Ingress" => r::INGRESSES,
         "IngressClass" => r::INGRESS_CLASSES,
@@ -84,6 +85,8 @@ pub(crate) fn plane(view: View, pods: impl Pods + 'static, api_address: Option<S
         pods: Arc::new(pods),
         api: Arc::new(Refusing),
         turns: crate::dialer::Turns::default(),
+        traffic: Arc::default(),
+        scaler: crate::scale_to_zero::Scaler::default(),
         upstream: crate::dns::Upstream::new(Vec::new(), range(43)),
         shutdown: tokio_util::sync::CancellationToken::new(),
     })

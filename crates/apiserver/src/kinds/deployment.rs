@@ -1,6 +1,6 @@
 //! Deployments.
 
-use coracle_api::Status;
+use coracle_api::{Status, scale_to_zero};
 use serde_json::{Value, json};
 
 use super::pod::warnings;
@@ -47,6 +47,7 @@ pub(super) fn rules() -> Rules {
             default_zero("spec.strategy.type", "RollingUpdate"),
         ],
         fields: vec![
+            field("metadata.annotations", [Code(check_idle_time)]),
             field("spec.replicas", [Nonnegative]),
             field("spec", [Code(check_selector_and_template)]),
             field("spec.strategy", [Code(check_strategy)]),
@@ -89,6 +90,13 @@ impl Strategy for DeploymentStrategy {
 fn ready(object: &Value) -> Value {
     format!("{}/{}", table::number(&object["status"]["readyReplicas"]), table::number(&object["spec"]["replicas"]))
         .into()
+}
+
+fn check_idle_time(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
+    let value = &annotations[scale_to_zero::ANNOTATION];
+    if let Some(Err(why)) = value.as_str().map(scale_to_zero::idle_time) {
+        causes.invalid(&path.key(scale_to_zero::ANNOTATION), value.clone(), why);
+    }
 }
 
 fn check_deadline(spec: &Value, path: &FieldPath, causes: &mut Causes) {

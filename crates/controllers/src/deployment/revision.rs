@@ -16,7 +16,8 @@ pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// Annotations of a deployment that are not its sets'.
-const NOT_COPIED: [&str; 6] = [
+const NOT_COPIED: [&str; 7] = [
+    coracle_api::scale_to_zero::STOPPED_REPLICAS,
     DESIRED,
     MAX,
     REVISION,

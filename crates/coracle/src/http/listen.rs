@@ -111,7 +111,9 @@ async fn connection(process: &Process, doors: Doors, (stream, from): (TcpStream,
         Err(_) => return tracing::debug!("TLS handshake took too long"),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let user = certificate.and_then(crate::tls::user_of).map(Certified);
+    let user = certificate.and_then(|certificate| {
+        Some(Certified { user: crate::tls::user_of(certificate)?, expires: crate::tls::valid_until(certificate)? })
+    });
     let (movement, stall) = (Arc::new(Movement::default()), process.access.requests.limits().stall);
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
     let service = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {

@@ -8,12 +8,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, FusedFuture as _, Shared};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
@@ -25,7 +27,11 @@ pub(crate) struct Movement {
     given: Mutex<Given>,
     /// The connection has become a tunnel, whose two ends may be as slow as they are.
     is_tunnel: AtomicBool,
+    cut: OnceLock<Mutex<Cut>>,
 }
+
+/// Completes when the connection's credentials end.
+type Cut = Shared<BoxFuture<'static, ()>>;
 
 #[derive(Debug, Default)]
 struct Given {
@@ -42,6 +48,17 @@ impl Movement {
     /// From here on nothing stalls.
     pub(crate) fn become_tunnel(&self) {
         self.is_tunnel.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes every read fail once `end` has completed.
+    pub(crate) fn cut_at(&self, end: impl Future<Output = ()> + Send + 'static) {
+        self.cut.get_or_init(|| Mutex::new(end.boxed().shared()));
+    }
+
+    fn is_cut(&self, cx: &mut Context<'_>) -> bool {
+        let Some(cut) = self.cut.get() else { return false };
+        let mut cut = cut.lock().expect("nothing panics while it holds the lock");
+        cut.is_terminated() || cut.poll_unpin(cx).is_ready()
     }
 
     fn lock(&self) -> MutexGuard<'_, Given> {
@@ -124,6 +141,9 @@ impl<S> Watched<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.movement.is_cut(cx) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }

@@ -133,13 +133,18 @@ impl Network {
         if self.is_silent(of) {
             return Vec::new();
         }
+        self.measured(of, "/usage").await.unwrap_or_default()
+    }
+
+    /// A member's measurements at a path; `None` when it does not answer.
+    pub(super) async fn measured<T: serde::de::DeserializeOwned>(&self, of: MemberId, path: &'static str) -> Option<T> {
         let asked = async {
             let mut sender = self.bulk(of).await.ok()?;
-            let response = sender.send_request(request(Method::GET, "/usage", Body::empty())).await.ok()?;
+            let response = sender.send_request(request(Method::GET, path, Body::empty())).await.ok()?;
             let bytes = Limited::new(response.into_body(), USAGE_BYTES_MAX).collect().await.ok()?.to_bytes();
             serde_json::from_slice(&bytes).ok()
         };
-        timeout(super::STATUS_WAIT, asked).await.ok().flatten().unwrap_or_default()
+        timeout(super::STATUS_WAIT, asked).await.ok().flatten()
     }
 
     /// Sends a whole state, and begins again where a connection broke; false when it did not get there.
@@ -384,6 +389,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into() }))
         }
         (Method::GET, "/usage") => Ok(json(&process.nodes.usage.all())),
+        (Method::GET, "/traffic") => Ok(json(&process.data_plane.traffic.report())),
         (Method::POST, "/whereabouts") => {
             let body =
                 read_body(&process, request.into_body(), BODY_BYTES_MAX).await.map_err(|status| bad(status.message))?;

@@ -11,9 +11,10 @@ use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::endpoints::{self, Endpoint};
-use super::{Meant, Protocol, ServicePort, dial_address, dial_pod, permit_endpoint, refused};
+use super::{Meant, Protocol, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint};
 use crate::DataPlane;
 use crate::dns;
+use crate::scale_to_zero::Hold;
 
 /// The largest datagram.
 pub(crate) const DATAGRAM_MAX: usize = 65_535;
@@ -42,9 +43,8 @@ async fn dial_endpoint(
     if to.service == dns::service() && to.port == dns::PORT {
         return Ok((dns::connect(plane), None));
     }
-    let view = plane.view();
-    let candidates = endpoints::candidates(&view, to).map_err(|error| refused(&view, to, &error))?;
-    drop(view);
+    let open = count(plane, to);
+    let (candidates, _) = candidates(&mut Hold::new(plane, &to.service), to).await?;
     let affinity = candidates.affinity;
     let mut last = OpenError("connection refused".into());
     for endpoint in plane.turns.order(to, candidates, Instant::now()) {
@@ -61,7 +61,7 @@ async fn dial_endpoint(
         match opened {
             Ok(stream) => {
                 plane.turns.connected(to, &endpoint, affinity, Instant::now());
-                return Ok((stream, Some(endpoint)));
+                return Ok((open.with(stream), Some(endpoint)));
             }
             Err(error) => last = error,
         }

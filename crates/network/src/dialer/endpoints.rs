@@ -91,7 +91,7 @@ pub(crate) struct ServiceSpec {
     #[serde(rename = "externalIPs")]
     pub(crate) external_ips: Option<Vec<IpAddr>>,
     pub(crate) external_name: Option<String>,
-    selector: Option<std::collections::BTreeMap<String, String>>,
+    pub(crate) selector: Option<std::collections::BTreeMap<String, String>>,
     session_affinity: Option<String>,
     session_affinity_config: Option<AffinityConfig>,
     internal_traffic_policy: Option<String>,
@@ -335,11 +335,6 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
     }
     let endpoints = usable.into_iter().map(|found| found.endpoint).collect();
     Ok(Candidates { endpoints, affinity: service.affinity() })
-}
-
-/// Whether a port has an endpoint that takes connections.
-pub(crate) fn has_endpoints(view: &View, to: &ServicePort) -> bool {
-    candidates(view, to).is_ok()
 }
 
 /// How many ready endpoints a service has on a node.

@@ -10,7 +10,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::endpoints::Endpoint;
-use super::{PodPort, Protocol, Reached, ServicePort, reach, runtime_of, service_stream, source};
+use super::{PodPort, Protocol, Reached, ServicePort, count, reach, runtime_of, service_stream, source};
 use crate::DataPlane;
 use crate::carry::both_ways;
 
@@ -24,6 +24,7 @@ pub(crate) async fn join_service(
     to: ServicePort,
     mut client: ByteStream,
 ) -> Result<io::Result<()>, OpenError> {
+    let _open = count(plane, &to);
     loop {
         let mut offered = Some(client);
         let reached = reach(plane, &to, |endpoint| serve(plane, &to, endpoint, &mut offered)).await?;

@@ -162,3 +162,26 @@ async fn the_service_of_the_api_server_leads_to_its_socket() {
     let refused = dial_service(&at(None), to("default", "kubernetes", 443)).await.err().unwrap();
     assert_eq!(refused.0, "connection refused: the API server has no socket");
 }
+
+#[tokio::test(start_paused = true)]
+async fn connections_to_a_stopped_deployment_are_held_in_bounded_number_and_time() {
+    let metadata = |uid| json!({"namespace": "shop", "name": "web", "uid": uid, "annotations": {"coracle.dev/scale-to-zero": "5s"}});
+    let labels = json!({"app": "web"});
+    let view = view_of(&[
+        json!({"kind": "Service", "metadata": metadata("s"), "spec": {"clusterIP": "10.43.0.9", "selector": labels, "ports": [{"port": 80}]}}),
+        json!({"kind": "Deployment", "metadata": metadata("d"), "spec": {"replicas": 0, "template": {"metadata": {"labels": labels}}}}),
+    ]);
+    let (_member, views) = tokio::sync::watch::channel(view.clone());
+    let plane = Arc::new(DataPlane { views, ..Arc::into_inner(plane(view, World::default(), None)).unwrap() });
+    let refusal = async |port| {
+        let began = Instant::now();
+        let error = dial_service(&plane, to("shop", "web", port)).await.err().unwrap();
+        (began.elapsed().as_secs(), error.0.rsplit(": ").next().unwrap().to_owned())
+    };
+    let mut refusals = futures_util::future::join_all((0..1025).map(|_| refusal(80))).await;
+    assert_eq!(refusals.pop().unwrap(), (0, "too many connections wait for a pod".into()));
+    refusals.push(refusal(80).await);
+    refusals.dedup();
+    assert_eq!(refusals, [(60, "no pod became ready within 60s".into())]);
+    assert_eq!(refusal(81).await.0, 0, "a port that the Service lacks is refused at once");
+}

@@ -188,7 +188,7 @@ async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, St
     let view = plane.view();
     let refused = |error: coracle_node::runtime::OpenError| unreachable(&error.0);
     if target.resource == "services" {
-        let to = service_port(&view, target)?;
+        let to = service_port(plane, target)?;
         let host = format!("{}.{}.svc:{}", target.name, target.namespace, to.port);
         return Ok((dialer::dial_service(plane, to).await.map_err(refused)?, host));
     }
@@ -197,16 +197,16 @@ async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, St
     Ok((dialer::dial_pod(plane, &to).await.map_err(refused)?, format!("{address}:{port}")))
 }
 
-fn service_port(view: &View, target: &Target) -> Result<ServicePort, Status> {
+fn service_port(plane: &DataPlane, target: &Target) -> Result<ServicePort, Status> {
     let service = ObjectKey::new(SERVICES, &target.namespace, &target.name);
-    let port = dialer::service_port(view, &service, target.port.as_deref());
+    let port = dialer::service_port(&plane.view(), &service, target.port.as_deref());
     let to = ServicePort::for_api_server(service, port.unwrap_or_default());
     let number = target.port.as_deref().and_then(|port| port.parse::<i64>().ok());
     match (number, port) {
         (Some(number), None) => {
             Err(unavailable(format!("no service port {number} found for service {:?}", target.name)))
         }
-        _ if port.is_none() || !dialer::has_endpoints(view, &to) => {
+        _ if port.is_none() || !dialer::has_endpoints(plane, &to) => {
             Err(unavailable(format!("no endpoints available for service {:?}", target.name)))
         }
         _ => Ok(to),
@@ -237,7 +237,7 @@ fn default_port(https: bool) -> u16 {
 }
 
 /// The host that the client asked for, as it names it.
-fn asked_host(parts: &Parts) -> Option<&str> {
+pub fn asked_host(parts: &Parts) -> Option<&str> {
     let named = || parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     parts.uri.authority().map(http::uri::Authority::as_str).or_else(named)
 }

@@ -4,6 +4,8 @@ use std::process::Command;
 
 use super::*;
 
+mod scale_to_zero;
+
 /// The program that the runtime's own tests run.
 fn program() -> Vec<u8> {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../runtime-wasm/tests/programs/sockets.rs");

@@ -1,0 +1,89 @@
+//! `coracle dashboard`: a one-time link to the page in the browser.
+
+use std::io::IsTerminal as _;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use http::Method;
+use kube::config::{Config, KubeConfigOptions, Kubeconfig};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::args::Which;
+use crate::connection::{self, Connection};
+use crate::kubeconfig;
+use crate::terminal::{note, say};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Dashboard {
+    /// Print the link, and open no browser
+    #[arg(long)]
+    print: bool,
+    /// The namespace that the page shows first, instead of all
+    #[arg(short, long, value_name = "NAME")]
+    namespace: Option<String>,
+    /// How long the session lasts
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=24))]
+    hours: u64,
+    #[command(flatten)]
+    which: Which,
+}
+
+/// The member's answer.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Offer {
+    links: Vec<String>,
+    link_seconds: u64,
+    user: String,
+    expires: String,
+}
+
+pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
+    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    ensure!(dashboard.namespace.as_deref().is_none_or(is_name), "a namespace's name has letters, digits and '-' only");
+    let connection = connect(&dashboard.which).await?;
+    let asked = json!({ "seconds": dashboard.hours * 3600 });
+    let (_, offer) = connection.json(Method::POST, "/coracle/v1/dashboard/links", "application/json", &asked).await?;
+    let Offer { links, link_seconds, user, expires } =
+        serde_json::from_value(offer).context("the answer has no link")?;
+    let namespace = dashboard.namespace.map(|name| format!("&namespace={name}")).unwrap_or_default();
+    let mut links = links.iter().filter(|link| link.starts_with("https://")).map(|link| format!("{link}{namespace}"));
+    let link = links.next().context("the answer has no link")?;
+    say(&link);
+    for other in links {
+        note(&format!("From another device: {other}"));
+    }
+    note(&format!("The link works once, within {} minutes. It signs in {user} until {expires}.", link_seconds / 60));
+    note("The browser warns about the certificate, unless it trusts the cluster's own authority.");
+    if !dashboard.print && std::io::stdout().is_terminal() && !open(&link) {
+        note("No browser starts here: open the link yourself.");
+    }
+    Ok(())
+}
+
+/// Connects as the kubeconfig's user, which may have a certificate of `coracle user add` instead of a token.
+async fn connect(which: &Which) -> Result<Connection> {
+    if which.data_dir.is_none()
+        && let path = kubeconfig::path(which.kubeconfig.as_deref())?
+        && kubeconfig::find(&path)?.is_empty()
+        && let Ok(file) = Kubeconfig::read_from(&path)
+        && file.current_context.as_deref() == Some(kubeconfig::CONTEXT)
+    {
+        let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
+        let mut config = config.with_context(|| format!("cannot use {}", path.display()))?;
+        config.default_retry = false;
+        return Ok(Connection::inside(config.try_into().context("cannot make a client")?));
+    }
+    connection::connect(which).await
+}
+
+/// Hands the link to the desktop's browser; false without a desktop.
+fn open(link: &str) -> bool {
+    let program = match std::env::consts::OS {
+        "macos" => "open",
+        _ if ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) => "xdg-open",
+        _ => return false,
+    };
+    Command::new(program).arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
+}

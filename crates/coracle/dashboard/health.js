@@ -1,0 +1,66 @@
+// The health of an object as a tone and a few words.
+
+import { dot, h } from './dom.js';
+import { href } from './kinds.js';
+
+const SCALE_TO_ZERO = 'coracle.dev/scale-to-zero';
+/** The place of the column Status in a table of pods. */
+const POD_STATUS = 2;
+const DOTS_MAX = 120;
+
+const condition = (object, type) => object.status?.conditions?.find((found) => found.type === type)?.status;
+const state = (tone, text) => ({ tone, text });
+
+function pod(object, cells) {
+  const text = cells[POD_STATUS];
+  if (object.metadata.deletionTimestamp || object.status.phase === 'Succeeded') return state('off', text);
+  if (condition(object, 'Ready') === 'True') return state('good', text);
+  if (condition(object, 'PodScheduled') === 'False' && text === 'Pending') return state('bad', 'Unschedulable');
+  if (text === 'Running') return state('wait', 'Not ready');
+  return state(/^(Pending|SchedulingGated|ContainerCreating|PodInitializing|Init:\d)/.test(text) ? 'wait' : 'bad', text);
+}
+
+function workload(object) {
+  const { metadata, spec, status = {} } = object;
+  const wanted = spec.replicas ?? status.desiredNumberScheduled ?? 0;
+  const ready = status.readyReplicas ?? status.numberReady ?? 0;
+  if (wanted === 0) return state('off', metadata.annotations?.[SCALE_TO_ZERO] ? 'Stopped until called' : 'No replicas');
+  const text = `${ready} of ${wanted} ready`;
+  if (condition(object, 'Progressing') === 'False') return state('bad', `${text}, stalled`);
+  if (status.updatedReplicas < status.replicas) return state('wait', `${text}, updating`);
+  return state(ready >= wanted ? 'good' : 'wait', text);
+}
+
+function node(object) {
+  if (condition(object, 'Ready') !== 'True') return state('bad', 'Not ready');
+  return object.spec.unschedulable ? state('wait', 'Cordoned') : state('good', 'Ready');
+}
+
+function job(object) {
+  if (condition(object, 'Failed') === 'True') return state('bad', 'Failed');
+  if (condition(object, 'Complete') === 'True') return state('off', 'Complete');
+  return object.spec.suspend ? state('off', 'Suspended') : state('good', 'Running');
+}
+
+const RULES = new Map(Object.entries({
+  pods: pod,
+  nodes: node,
+  'deployments.apps': workload,
+  'statefulsets.apps': workload,
+  'daemonsets.apps': workload,
+  'replicasets.apps': workload,
+  'jobs.batch': job,
+}));
+
+/** `{ tone, text }` for a row; undefined for a kind without health. */
+export const health = (id, { object, cells }) => RULES.get(id)?.(object, cells);
+
+/** A mark for each pod. The marks are no tab stops: the keyboard reaches pods through their lists. */
+export function podDots(rows) {
+  const mark = (row) => {
+    const { metadata } = row.object;
+    const { tone, text } = health('pods', row);
+    return h('a', { href: href('pods', metadata), title: `${metadata.name}: ${text}`, tabindex: -1 }, dot(tone));
+  };
+  return h('div.dots', {}, rows.slice(0, DOTS_MAX).map(mark), rows.length > DOTS_MAX && `+${rows.length - DOTS_MAX}`);
+}

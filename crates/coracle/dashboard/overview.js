@@ -1,0 +1,85 @@
+// The first page: one sentence about the cluster, then its trouble, its machines and its Services.
+
+import { callMap } from './calls.js';
+import { age, count, dot, h, quiet, section } from './dom.js';
+import { health, podDots } from './health.js';
+import { href } from './kinds.js';
+import { limited } from './list.js';
+import { pending } from './live.js';
+
+const TROUBLE_MAX = 6;
+const MACHINES_MAX = 24;
+/** Every cluster has these Services. */
+const BUILT_IN = ['default/kubernetes', 'kube-system/kube-dns'];
+
+const withTone = ({ id, rows }, tone) => rows.filter((row) => health(id, row).tone === tone);
+
+export function overviewPage(scope, namespace) {
+  const [pods, nodes, services] = ['pods', 'nodes', 'services'].map((id) => scope.watch(id, namespace));
+  const status = scope.poll('/coracle/v1/status', namespace ? { namespace } : {});
+  const calls = callMap(scope, namespace, services, pods);
+  return scope.show(h('div'), () => {
+    const members = status.value?.members;
+    const unwell = [...withTone(pods, 'bad'), ...withTone(pods, 'wait')];
+    const totals = [
+      pods.isLoaded && `${count(withTone(pods, 'good').length, 'pod')} ready${namespace && ` in ${namespace}`}.`,
+      members?.summary,
+    ];
+    return [
+      h('div.hero', {}, h('h1', {}, headline(pods, nodes, members)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
+      unwell.length > 0 && section('Pods that are not ready', trouble(unwell, status.value?.pods?.unwell ?? [])),
+      (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
+      section('Services and their callers', calls(({ namespace, name }) => !BUILT_IN.includes(`${namespace}/${name}`))),
+    ];
+  });
+}
+
+function headline(pods, nodes, members) {
+  if (members && members.leader == null) return 'The cluster has no leader.';
+  const worst = [
+    [members?.items.filter(({ role }) => role === 'Away') ?? [], 'member', 'away'],
+    [withTone(nodes, 'bad'), 'node', 'not ready'],
+    [withTone(pods, 'bad'), 'pod', 'failing'],
+    [withTone(pods, 'wait'), 'pod', 'not ready yet'],
+  ].find(([items]) => items.length);
+  if (worst) {
+    const [{ length }, noun, state] = worst;
+    return `${count(length, noun)} ${length === 1 ? 'is' : 'are'} ${state}.`;
+  }
+  if (!pods.isLoaded || pods.error) return 'Overview';
+  return pods.rows.length ? 'All pods are well.' : 'No pod runs here.';
+}
+
+function trouble(rows, causes) {
+  const line = (row) => {
+    const { metadata } = row.object;
+    const { tone, text } = health('pods', row);
+    const known = causes.find(({ subject, namespace }) => subject === `pod/${metadata.name}` && namespace === metadata.namespace);
+    return h('li.moment', { 'data-key': metadata.uid },
+      dot(tone),
+      h('div', {}, h('a.item', { href: href('pods', metadata, 'why') }, metadata.name), quiet(known?.cause ?? text)));
+  };
+  return limited(rows, (shown) => h('ul.card', {}, shown.map(line)), TROUBLE_MAX);
+}
+
+/** A member and its node have one name, so they share a card. */
+function machines(members, nodes, pods) {
+  const podsByNode = Map.groupBy(pods.rows, ({ object }) => object.spec.nodeName);
+  const nodesByName = new Map(nodes.rows.map((row) => [row.object.metadata.name, row]));
+  const card = (name) => {
+    const member = members.find((found) => found.name === name);
+    const node = nodesByName.get(name);
+    const own = podsByNode.get(name) ?? [];
+    const { tone, text } = member?.role === 'Away'
+      ? { tone: 'bad', text: member.awaySince ? `Silent for ${age(member.awaySince)}` : 'Silent' }
+      : node ? health('nodes', node) : { tone: 'good' };
+    return h('div.card.machine', { 'data-key': name },
+      h('div.head', {},
+        h('a.item', { href: node && href('nodes', { name }) }, dot(tone), name),
+        member && h('span.chip', {}, member.role)),
+      h('small', {}, [text, count(own.length, 'pod'), member?.address].filter(Boolean).join(' · ')),
+      podDots(own));
+  };
+  const names = [...new Set([...members.map(({ name }) => name), ...nodesByName.keys()])];
+  return limited(names, (shown) => h('div.machines', {}, shown.map(card)), MACHINES_MAX);
+}

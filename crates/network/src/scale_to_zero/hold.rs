@@ -1,0 +1,94 @@
+//! A connection that waits for the first pod of its Service. The client's bytes stay unread meanwhile.
+
+use std::time::Duration;
+
+use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, SERVICES};
+use coracle_api::{ObjectKey, Revision};
+use coracle_node::runtime::OpenError;
+use coracle_store::View;
+use tokio::time::Instant;
+
+use super::behind;
+use crate::DataPlane;
+
+/// How long a connection is held. The node may have to pull and compile the image.
+const HOLD_MAX: Duration = Duration::from_mins(1);
+/// How many connections a member holds for one Service, and for all. Each has a socket and a task.
+const HELD_PER_SERVICE_MAX: usize = 1024;
+const HELD_MAX: usize = 4096;
+
+/// The part of scale to zero in one attempt to connect.
+#[derive(Debug)]
+pub(crate) struct Hold<'a> {
+    plane: &'a DataPlane,
+    service: &'a ObjectKey,
+    seen: [Revision; 3],
+    /// Set from the first wait on. The connection then counts as held.
+    deadline: Option<Instant>,
+    /// Whether the Service selects an annotated Deployment.
+    pub(crate) is_scaled: bool,
+    /// Whether more pods of such a Deployment will become ready.
+    pub(crate) expects_pods: bool,
+}
+
+fn last_changes(view: &View) -> [Revision; 3] {
+    [&ENDPOINT_SLICES, &DEPLOYMENTS, &SERVICES].map(|resource| view.last_change(resource))
+}
+
+impl<'a> Hold<'a> {
+    pub(crate) fn new(plane: &'a DataPlane, service: &'a ObjectKey) -> Self {
+        Self { plane, service, seen: [Revision(0); 3], deadline: None, is_scaled: false, expects_pods: false }
+    }
+
+    /// Starts the Service's stopped Deployments. Gives the view in which the caller looks for endpoints.
+    pub(crate) fn demand(&mut self) -> View {
+        let view = self.plane.view();
+        self.seen = last_changes(&view);
+        let deployments = behind(self.plane, self.service);
+        self.is_scaled = !deployments.is_empty();
+        self.expects_pods = deployments.iter().any(|scaled| scaled.expects_pods);
+        for stopped in deployments.iter().filter(|scaled| scaled.replicas == 0) {
+            self.plane.scaler.ask_to_start(&stopped.key);
+        }
+        view
+    }
+
+    /// Waits for a change after the last demand. Fails when too many connections wait, or this one has waited too long.
+    pub(crate) async fn wait(&mut self) -> Result<(), OpenError> {
+        let deadline = match self.deadline {
+            Some(deadline) => deadline,
+            None => self.enter()?,
+        };
+        let mut views = self.plane.views.clone();
+        let changed = views.wait_for(|view| last_changes(view) != self.seen);
+        match tokio::time::timeout_at(deadline, changed).await {
+            Ok(Ok(_)) if Instant::now() < deadline => Ok(()),
+            Ok(Err(_)) => Err(OpenError("the cluster has stopped".into())),
+            _ => Err(self.refused(&format!("no pod became ready within {HOLD_MAX:?}"))),
+        }
+    }
+
+    fn enter(&mut self) -> Result<Instant, OpenError> {
+        let held = &mut self.plane.scaler.lock().held;
+        if held.get(self.service) >= Some(&HELD_PER_SERVICE_MAX) || held.values().sum::<usize>() >= HELD_MAX {
+            return Err(self.refused("too many connections wait for a pod"));
+        }
+        *held.entry(self.service.clone()).or_default() += 1;
+        Ok(*self.deadline.insert(Instant::now() + HOLD_MAX))
+    }
+
+    fn refused(&self, why: &str) -> OpenError {
+        OpenError(format!("service {:?}: connect: connection refused: {why}", self.service.name))
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        if self.deadline.is_some() {
+            let held = &mut self.plane.scaler.lock().held;
+            if let Some(count @ 2..) = held.remove(self.service) {
+                held.insert(self.service.clone(), count - 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The connections to Services that this process has opened. Scale to zero reads their times, and the dashboard their callers.
+//!
+//! The counts stay in memory: a connection writes nothing to the log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coracle_api::resources::SERVICES;
+use coracle_api::{Object, ObjectKey, Uid};
+use coracle_node::runtime::ByteStream;
+use coracle_store::View;
+use futures_io::{AsyncRead, AsyncWrite};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+/// How many callers of one Service are remembered. A new caller replaces the one with the oldest call.
+const CALLERS_MAX: usize = 32;
+/// How many deleted Services are remembered before a sweep drops them.
+const DELETED_MAX: usize = 256;
+/// The longest chain from a pod to its workload: pod, ReplicaSet, Deployment.
+const OWNERS_MAX: usize = 3;
+
+/// The counters of a process. Its members share them.
+#[derive(Debug, Default)]
+pub struct Traffic(Mutex<BTreeMap<ObjectKey, Counters>>);
+
+#[derive(Debug)]
+struct Counters {
+    open: usize,
+    /// The end of the last connection.
+    closed: Instant,
+    /// By workload: the start of its last connection, and the number of all.
+    callers: BTreeMap<Option<ObjectKey>, (Instant, u64)>,
+}
+
+/// The use of one Service through one process.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ServiceTraffic {
+    /// The Service's namespace.
+    pub namespace: String,
+    /// The Service's name.
+    pub name: String,
+    /// The time since the last connection ended; zero while one is open. It is relative, because the clocks of members differ.
+    pub idle: Duration,
+    /// The most recent callers, 32 at most.
+    pub callers: Vec<Caller>,
+}
+
+/// The connections of one workload to a Service.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Caller {
+    /// `None` stands for all clients that are no pods.
+    pub workload: Option<Workload>,
+    /// How many connections it has asked for, refused ones included.
+    pub connections: u64,
+}
+
+/// The topmost controller of a pod, or a pod without one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub struct Workload {
+    /// The plural and the group, as in `deployments.apps`.
+    pub resource: String,
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+impl Traffic {
+    /// Counts a connection of a pod, or of another client. It is open until the result is dropped.
+    pub(crate) fn begin(self: &Arc<Self>, view: &View, service: &ObjectKey, pod: Option<&Uid>) -> Open {
+        let (now, caller) = (Instant::now(), pod.and_then(|pod| workload_of(view, pod)));
+        let mut services = self.lock();
+        if !services.contains_key(service) && services.len() >= view.count(&SERVICES, None) + DELETED_MAX {
+            services.retain(|key, counters| counters.open > 0 || view.object(key).is_some());
+        }
+        let unused = || Counters { open: 0, closed: now, callers: BTreeMap::new() };
+        let Counters { open, callers, .. } = services.entry(service.clone()).or_insert_with(unused);
+        *open += 1;
+        if callers.len() >= CALLERS_MAX
+            && !callers.contains_key(&caller)
+            && let Some(oldest) = callers.iter().min_by_key(|(_, (last, _))| *last).map(|(key, _)| key.clone())
+        {
+            callers.remove(&oldest);
+        }
+        let calls = callers.entry(caller).or_insert((now, 0));
+        *calls = (now, calls.1 + 1);
+        Open { traffic: Arc::clone(self), service: service.clone() }
+    }
+
+    /// The Services that clients have called since the process started.
+    pub fn report(&self) -> Vec<ServiceTraffic> {
+        let caller = |(key, (_, connections)): (&Option<ObjectKey>, &(Instant, u64))| Caller {
+            workload: key.as_ref().map(|key| Workload {
+                resource: key.resource.to_string(),
+                namespace: key.namespace.to_string(),
+                name: key.name.to_string(),
+            }),
+            connections: *connections,
+        };
+        let service = |(key, counters): (&ObjectKey, &Counters)| ServiceTraffic {
+            namespace: key.namespace.to_string(),
+            name: key.name.to_string(),
+            idle: if counters.open > 0 { Duration::ZERO } else { counters.closed.elapsed() },
+            callers: counters.callers.iter().map(caller).collect(),
+        };
+        self.lock().iter().map(service).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Counters>> {
+        self.0.lock().expect("nothing panics while it holds the lock")
+    }
+}
+
+fn workload_of(view: &View, pod: &Uid) -> Option<ObjectKey> {
+    let owner = |object: &&Arc<Object>| {
+        let owner = view.by_uid(&object.metadata().controller()?.uid)?;
+        (owner.key().namespace == object.key().namespace).then_some(owner)
+    };
+    std::iter::successors(view.by_uid(pod), owner).take(OWNERS_MAX).last().map(|object| object.key().clone())
+}
+
+/// One open connection in the counters.
+#[derive(Debug)]
+pub(crate) struct Open {
+    traffic: Arc<Traffic>,
+    service: ObjectKey,
+}
+
+impl Open {
+    /// Keeps the connection counted for as long as the stream lives.
+    pub(crate) fn with(self, stream: ByteStream) -> ByteStream {
+        Box::pin(Counted { stream, _open: self })
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        if let Some(counters) = self.traffic.lock().get_mut(&self.service) {
+            counters.open -= 1;
+            counters.closed = Instant::now();
+        }
+    }
+}
+
+struct Counted {
+    stream: ByteStream,
+    _open: Open,
+}
+
+impl AsyncRead for Counted {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.stream.as_mut().poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Counted {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.stream.as_mut().poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.as_mut().poll_flush(cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.as_mut().poll_close(cx)
+    }
+}

@@ -1,0 +1,115 @@
+//! The dashboard in a real Chromium, used by the keyboard.
+
+use serde_json::json;
+
+use crate::harness::{Browser, Embedded, Guest, eventually};
+use crate::sessions::PROGRAM;
+use crate::tests;
+
+tests! {
+    a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium")],
+}
+
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/shop";
+
+fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
+    let cluster = Embedded::up();
+    cluster.import("example.com/program:1", PROGRAM);
+    cluster.import("example.com/broken:1", &Guest::new().print(MARKUP).exit(1).wat());
+    cluster.coracle(&["user", "add", "jane", "--group", "system:masters"]).ok();
+    let link = cluster.coracle(&["dashboard", "--kubeconfig", "jane.kubeconfig"]).ok();
+    let (page, _) = link.split_once('#').expect("the code is in the fragment");
+    let mut browser = Browser::start(cluster.directory());
+    browser.open(link.trim());
+    browser.sees("No pod runs here.");
+    browser.sees("jane, until");
+    browser.sees("Leader");
+
+    // A failure appears without a reload, and the pod's output stays text.
+    cluster.kubectl("run broken --image=example.com/broken:1 --restart=Never");
+    browser.sees("1 pod is failing.");
+    browser.types("j\r");
+    browser.sees("Timeline");
+    browser.types("l");
+    browser.sees("End of the log");
+    browser.sees(MARKUP);
+    assert!(browser.run("document.body.innerHTML = '<b>'").contains("TrustedHTML"));
+    browser.types("e");
+    browser.sees("Scheduled");
+    browser.types("y");
+    browser.sees("restartPolicy: Never");
+
+    cluster.kubectl("create deployment shop --image=example.com/program:1");
+    browser.types("2");
+    browser.sees("shop");
+    browser.types("j\r");
+    browser.sees("1 of 1 ready");
+    browser.types("s2\r");
+    browser.sees("2 of 2 ready");
+    browser.types("r\t\r");
+    cluster.wait("it restarts", DEPLOYMENT, |shop| shop["spec"]["template"]["metadata"]["annotations"].is_object());
+
+    browser.call(
+        "Emulation.setDeviceMetricsOverride",
+        json!({"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true}),
+    );
+    assert_eq!(browser.run("document.documentElement.scrollWidth"), "360");
+    the_screen_follows_control_sequences(&mut browser);
+
+    // A pod's content has another origin, even where a role lets the browser load it.
+    cluster.kubectl("run chat --stdin --tty --attach=false --image=example.com/program:1 --command -- cat");
+    cluster.kubectl("create rolebinding open --clusterrole=view --user=system:anonymous");
+    cluster.kubectl("wait --for=condition=Ready pod/chat --timeout=60s");
+    browser.open(&page.replace("/dashboard/", "/api/v1/namespaces/default/pods/broken/log"));
+    browser.sees(MARKUP);
+    assert!(browser.run("localStorage.length").contains("SecurityError"));
+
+    browser.open(&format!("{page}#/pods/default/chat/terminal"));
+    browser.sees("Attach");
+    browser.run("document.querySelector('[aria-label=Command]').select()");
+    browser.types("cat\r");
+    browser.sees("Connected.");
+    browser.types("ahoy\r");
+    eventually("the terminal echoes, and cat answers", || {
+        let text = browser.run("document.querySelector('.terminal').innerText");
+        if text.matches("ahoy").count() == 2 { Ok(()) } else { Err(text) }
+    });
+
+    // The log follows input that arrives over a second socket. The server closes that socket with the session.
+    browser.open(&format!("{page}#/pods/default/chat/logs"));
+    browser.sees("Following");
+    browser.run(
+        r"const { channels } = await import('./api.js');
+        const socket = channels('/api/v1/namespaces/default/pods/chat/attach', 'stdin=true&stdout=true&tty=true');
+        socket.onopen = () => socket.send(new TextEncoder().encode('\0a later line\r'));
+        const socketEnd = new Promise((resolve) => socket.onclose = () => resolve('closed'));",
+    );
+    browser.sees("a later line");
+    browser.run("document.querySelector('footer button:last-child').click()");
+    browser.sees("coracle dashboard");
+    assert_eq!(browser.run("await socketEnd"), "closed");
+    browser.open(link.trim());
+    browser.sees("the link was used before");
+    assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
+}
+
+/// Each character arrives alone, so every sequence is split.
+fn the_screen_follows_control_sequences(browser: &mut Browser) {
+    for (output, expected) in [
+        ("abcdef", "abcd|ef|"),
+        ("1\r\n2\r\n3\r\n4", "2|3|4"),
+        ("abcd\x1b[1;2H\x1b[P\x1b[2;2H\x1b[31mx\x1b]0;title\x07", "acd| x|"),
+        ("a\x1b[?1049h\x1b[2Jeditor\x1b[?1049lb", "ab||"),
+        ("1\r\n2\r\n3\x1b[1;2r\x1bM", "|1|3"),
+        ("\x1b[99999999999;99999999999Hx\x1b[99999999999@", "||"),
+    ] {
+        let script = format!(
+            "const shown = new (await import('./screen.js')).Screen(4, 3);
+            for (const character of {}) shown.write(character);
+            shown.lines.map((line) => line.map((cell) => cell.text).join('').trimEnd()).join('|')",
+            json!(output)
+        );
+        assert_eq!(browser.run(&script), expected, "{output:?}");
+    }
+}

@@ -1,0 +1,109 @@
+//! A headless Chromium with one tab, driven by the DevTools protocol over a pair of pipes.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::eventually;
+
+/// Chromium reads commands from descriptor 3 and answers on 4. Its sandbox does not start as root.
+const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-proxy-server \
+    --disable-background-networking --ignore-certificate-errors --remote-debugging-pipe --user-data-dir=\"$HOME/chromium\" \
+    about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
+const ANSWER_WAIT: Duration = Duration::from_mins(2);
+
+/// The browser ends with the value.
+pub(crate) struct Browser {
+    process: Child,
+    messages: Receiver<Value>,
+    /// The tab's session in the protocol.
+    tab: Option<Value>,
+    /// The exceptions that the page did not catch.
+    pub(crate) exceptions: Vec<Value>,
+}
+
+impl Browser {
+    pub(crate) fn start(home: &Path) -> Self {
+        let mut command = Command::new("sh");
+        command.args(["-c", START]).env("HOME", home).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().expect("sh starts");
+        let (output, (sender, messages)) = (process.stdout.take().expect("it is piped"), channel());
+        std::thread::spawn(move || {
+            let mut messages =
+                BufReader::new(output).split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
+            messages.try_for_each(|message| sender.send(message))
+        });
+        let mut browser = Self { process, messages, tab: None, exceptions: Vec::new() };
+        let tab = browser.call("Target.createTarget", json!({"url": "about:blank"}));
+        let mut attached = browser.call("Target.attachToTarget", json!({"targetId": tab["targetId"], "flatten": true}));
+        browser.tab = Some(attached["sessionId"].take());
+        browser.call("Runtime.enable", json!({}));
+        browser
+    }
+
+    /// The result of a command, or its error.
+    pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut command = json!({"id": 1, "method": method, "params": params});
+        if let Some(tab) = &self.tab {
+            command["sessionId"] = tab.clone();
+        }
+        let input = self.process.stdin.as_mut().expect("it is piped");
+        input.write_all(format!("{command}\0").as_bytes()).expect("Chromium runs");
+        loop {
+            let message = self.messages.recv_timeout(ANSWER_WAIT).unwrap_or_else(|error| panic!("{command}: {error}"));
+            if message["id"] == 1 {
+                return message.get("result").unwrap_or(&message).clone();
+            } else if message["method"] == "Runtime.exceptionThrown" {
+                self.exceptions.push(message);
+            }
+        }
+    }
+
+    pub(crate) fn open(&mut self, url: &str) {
+        self.call("Page.navigate", json!({ "url": url }));
+    }
+
+    /// The value of a script as text, or the description of its exception. The script may use `await`.
+    pub(crate) fn run(&mut self, script: &str) -> String {
+        let result = &self.call("Runtime.evaluate", json!({"expression": script, "replMode": true}))["result"];
+        let text = result["value"].as_str().or(result["description"].as_str());
+        text.map_or_else(|| result["value"].to_string(), str::to_owned)
+    }
+
+    /// Waits until the page shows a text.
+    #[track_caller]
+    pub(crate) fn sees(&mut self, words: &str) {
+        eventually(&format!("the page shows {words:?}"), || {
+            let text = self.run("document.body.innerText");
+            if text.contains(words) { Ok(()) } else { Err((text, self.exceptions.clone())) }
+        });
+    }
+
+    /// Presses a key for each character.
+    pub(crate) fn types(&mut self, keys: &str) {
+        for text in keys.chars().map(String::from) {
+            let (key, code) = match text.as_str() {
+                "\r" => ("Enter", 13),
+                "\t" => ("Tab", 9),
+                other => (other, 0),
+            };
+            for event in ["keyDown", "keyUp"] {
+                self.call(
+                    "Input.dispatchKeyEvent",
+                    json!({"type": event, "key": key, "text": text, "windowsVirtualKeyCode": code}),
+                );
+            }
+        }
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
