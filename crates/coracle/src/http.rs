@@ -221,6 +221,7 @@ async fn answer(
             }
         }
         Answer::Tunnel(tunnel) => {
+            dashboard::check_tunnel(parts, &tunnel)?;
             audited.streams();
             let place = place()?;
             let mut response = if let Some((network, member)) = tunnel::elsewhere(process, &tunnel) {

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use coracle_api::{Reason, Request, Status, UserInfo};
+use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_engine::MemberRecord;
-use coracle_network::tunnel::proxy::{asked_host, is_proxy};
+use coracle_network::tunnel::proxy::asked_host;
 use futures_util::StreamExt as _;
 use http::header::{AUTHORIZATION, CONTENT_SECURITY_POLICY, ORIGIN, UPGRADE};
 use http::request::Parts;
@@ -48,9 +49,6 @@ pub(super) fn authenticate(
             let valid = process.access.authenticator.user(Some(credential), &process.view(), now);
             valid.inspect_err(|_| session.ended.cancel())?;
         }
-        if is_proxy(&super::decode_path(parts.uri.path())?) {
-            return Err(forbidden("a dashboard session does not reach the proxy of pods and Services"));
-        }
         let user = session.user.clone();
         parts.extensions.insert(session);
         Ok(user)
@@ -82,6 +80,14 @@ pub(super) fn end_with_session(process: &Process, parts: &Parts, response: Respo
         _ if response.body().size_hint().exact().is_some() => response,
         _ => response.map(|body| Body::from_stream(body.into_data_stream().take_until(end))),
     }
+}
+
+/// Keeps a session from loading a pod's web content into the dashboard's origin.
+pub(super) fn check_tunnel(parts: &Parts, tunnel: &TunnelSpec) -> Result<(), Status> {
+    if matches!(tunnel, TunnelSpec::Proxy { .. }) && parts.extensions.get::<Session>().is_some() {
+        return Err(forbidden("a dashboard session does not reach the proxy of pods and Services"));
+    }
+    Ok(())
 }
 
 /// Gives a pod's content an origin of its own, so that its scripts cannot read the dashboard's storage.

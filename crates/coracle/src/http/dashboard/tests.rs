@@ -123,7 +123,8 @@ async fn other_origins_and_the_proxy_cannot_use_a_session() {
     assert_eq!(ask(&cluster, "", SIGN_IN, &[node_port]).await.status(), 403);
     assert_eq!(ask(&cluster, &session, &format!("DELETE {ACCOUNT}"), &[]).await.status(), 403);
     assert_eq!(ask(&cluster, &session, &format!("DELETE {ACCOUNT}"), &[OWN]).await.status(), 404);
-    assert_eq!(ask(&cluster, &session, &format!("{PODS}/web/%70roxy/"), &[OWN]).await.status(), 403);
+    let proxy = "GET /api/v1//namespaces/default/services/kubernetes:443/%70roxy/";
+    assert_eq!(ask(&cluster, &session, proxy, &[OWN]).await.status(), 403);
     cluster.shutdown().await;
 }
 
