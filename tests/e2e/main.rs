@@ -17,6 +17,7 @@ mod cli;
 mod commands;
 mod container_abuse;
 mod containers;
+mod dashboard;
 mod disk;
 mod endurance;
 mod engines;
@@ -41,6 +42,7 @@ mod pod_features;
 mod pods;
 mod registry;
 mod rollout;
+mod scale_to_zero;
 mod services;
 mod sessions;
 mod starts;
@@ -65,6 +67,7 @@ fn main() -> ExitCode {
         commands::TESTS,
         container_abuse::TESTS,
         containers::TESTS,
+        dashboard::TESTS,
         disk::TESTS,
         engines::TESTS,
         everyday::TESTS,
@@ -88,6 +91,7 @@ fn main() -> ExitCode {
         pods::TESTS,
         registry::TESTS,
         rollout::TESTS,
+        scale_to_zero::TESTS,
         services::TESTS,
         sessions::TESTS,
         starts::TESTS,

@@ -28,6 +28,7 @@ pub mod quota;
 pub mod registry;
 mod request;
 pub mod resources;
+pub mod scale_to_zero;
 pub mod schema;
 pub mod selector;
 pub mod settings;

@@ -9,6 +9,7 @@ use crate::args::{Args, Background, Command};
 use crate::{background, connection};
 
 mod completion;
+pub(crate) mod dashboard;
 mod down;
 mod image;
 mod join;
@@ -34,6 +35,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
             member(up.background, owner, Stdio::null(), Box::pin(up::run(up))).await
         },
         Command::Down(down) => down::run(down).await,
+        Command::Dashboard(dashboard) => dashboard::run(dashboard).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
             let input = if join.token_file.as_deref() == Some(Path::new("-")) { Stdio::inherit() } else { Stdio::null() };
