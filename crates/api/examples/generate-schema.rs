@@ -272,7 +272,7 @@ fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
     Ok(format!("\t{}\t{shape}\t{flags}\t{number}\t{list}\t{patch}\t{default}\t{}", row["field"], row["enum"]))
 }
 
-/// A protobuf member that nests what JSON has side by side: its number, and the numbers and names of its own members.
+/// A protobuf member that nests fields that JSON has side by side: its number, and the numbers and names of its own members.
 fn nested_line(member: &Row, fields: &[&Row], schema: &[Row], proto_only: &[Row]) -> Option<String> {
     let (package, _) = member["type"].rsplit_once('.')?;
     let message = format!("{package}.{}", member["proto_type"]);

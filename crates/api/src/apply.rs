@@ -1,4 +1,4 @@
-//! Server-side apply and the record of who owns which field, as pure functions on JSON values and the schema table.
+//! Server-side apply and the record of field ownership, as pure functions on JSON values and the schema table.
 //!
 //! The rules are those of Kubernetes' structured-merge-diff and of its `managedfields` package. Nothing here defaults, validates,
 //! stores or reads a clock: an applied object still has to be defaulted and validated by the caller.
@@ -35,7 +35,7 @@ pub use typed::to_field_set;
 use crate::schema::{Schema, Shape, TypeId};
 use crate::{Cause, Reason, Status, StatusDetails};
 
-/// The manager of everything that an object held when somebody first applied to it.
+/// The manager of everything that an object held before its first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The bytes of misfits or conflicts from which an error lists no more. Each repeats its path and its manager, which may be long.
 const LISTED_BYTES_MAX: usize = 256 << 10;
@@ -43,7 +43,7 @@ const LISTED_BYTES_MAX: usize = 256 << 10;
 /// An apply.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyOptions<'a> {
-    /// The `fieldManager`, which must not be empty: whoever reads the request has checked that.
+    /// The `fieldManager`, which must not be empty: the caller has checked that.
     pub manager: &'a str,
     /// Whether fields are taken from other managers rather than refused.
     pub force: bool,
@@ -82,13 +82,13 @@ pub enum ApplyError {
     /// 400: the configuration is of another kind or version than the path says.
     #[error("invalid object type: {found}")]
     WrongType {
-        /// What it says it is, as Go prints it: `apps/v2, Kind=Deployment`.
+        /// The stated kind, as Go prints it: `apps/v2, Kind=Deployment`.
         found: String,
     },
     /// 400: the configuration holds managed fields.
     #[error("metadata.managedFields must be nil")]
     ManagedFields,
-    /// 409: other managers own what the configuration would change.
+    /// 409: other managers own fields that the configuration would change.
     #[error("{}", conflict_message(.0))]
     Conflicts(Vec<Conflict>),
     /// 500 without a reason: the configuration does not fit the schema.
@@ -96,7 +96,7 @@ pub enum ApplyError {
     Misfits {
         /// Which object: `<namespace>/<name>; <kind>`.
         object: String,
-        /// What does not fit.
+        /// The mismatches with the schema.
         misfits: Vec<Misfit>,
     },
     /// 500 without a reason: the live object's managed fields do not read.
@@ -144,8 +144,8 @@ impl From<ApplyError> for Status {
 
 /// The object that a configuration makes of the live one, or a new one where there is none; with its `metadata.managedFields`.
 ///
-/// `config` is everything that the manager wants, `apiVersion`, `kind` and `metadata.name` included. What it wanted before and does
-/// not want now is removed, unless somebody else owns it. The result equals the live object when nothing changes (see also
+/// `config` is everything that the manager wants, `apiVersion`, `kind` and `metadata.name` included. Apply removes the fields that
+/// the manager no longer lists, unless another manager owns them. The result equals the live object when nothing changes (see also
 /// [`keep_times_if_unchanged`]); otherwise it still has to be defaulted and validated.
 pub fn apply(
     schema: &Schema,
@@ -177,7 +177,7 @@ pub fn apply(
     Ok(object)
 }
 
-/// Refuses what can be refused without looking at the live object.
+/// Makes the checks that need no live object.
 fn check_config(schema: &Schema, spec: Spec<'_>, config: &Value, options: &ApplyOptions<'_>) -> Result<(), ApplyError> {
     let text = |name: &str| config.get(name).and_then(Value::as_str).unwrap_or_default();
     let kind = go_kind(text("apiVersion"), text("kind"));
@@ -273,7 +273,7 @@ impl Apply<'_> {
         Ok(object)
     }
 
-    /// `kubectl` takes over what its client-side apply left, as long as nobody changed it since.
+    /// `kubectl` takes over the fields of its client-side apply, unless they have changed since.
     fn retry_for_kubectl(&self, conflicts: Vec<Conflict>) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         if options.manager != last_applied::KUBECTL {
@@ -286,7 +286,7 @@ impl Apply<'_> {
     }
 }
 
-/// What others own of what would change.
+/// The changed fields that other managers own.
 fn conflicts(managed: &Managed, changed: &FieldSet) -> Vec<Conflict> {
     let (mut conflicts, mut bytes) = (Vec::new(), 0);
     for (identity, entry) in &managed.entries {

@@ -1,7 +1,7 @@
-//! The canonical encoding of what is stored: `metadata` first, then every key in byte order, no spaces.
+//! The canonical encoding of stored objects: `metadata` first, then every key in byte order, no spaces.
 //!
-//! It does not depend on `serde_json`'s features: another crate of the build may turn on `preserve_order`,
-//! and two members must write the same bytes for the same object.
+//! It does not depend on `serde_json`'s features. Another crate of the build may turn on `preserve_order`, and two
+//! members must write the same bytes for the same object.
 
 use serde_json::{Map, Value};
 

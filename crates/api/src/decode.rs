@@ -1,9 +1,9 @@
 //! Strict decoding of request bodies: JSON bytes, or a value, against the schema table, in one pass.
 //!
-//! The result is what a Go server would have after it read the body into its typed struct and wrote it again: unknown fields and
-//! nulls are gone, zero values of `omitempty` fields too, structs that are no pointers are there (`resources: {}`), quantities and
-//! times are canonical. Errors and warnings are worded as Kubernetes words them; clients and people match on these texts.
-//! Defaulting and validation come later and elsewhere.
+//! The result equals a Go server's round trip through its typed struct. Unknown fields and nulls are gone, zero values of
+//! `omitempty` fields too. Non-pointer structs are present (`resources: {}`), and quantities and times are canonical. Errors and
+//! warnings are worded as Kubernetes words them; clients and people match on these texts. Defaulting and validation come later and
+//! elsewhere.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -24,15 +24,15 @@ mod visit;
 pub use scalar::float;
 use visit::{Context, Key, Seed};
 
-/// What is done about unknown and duplicate fields: the request parameter `fieldValidation`.
+/// The handling of unknown and duplicate fields: the request parameter `fieldValidation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strictness {
-    /// They are dropped.
+    /// The decoder drops such fields.
     Ignore,
-    /// They are dropped and reported.
+    /// The decoder drops and reports such fields.
     #[default]
     Warn,
-    /// They are an error.
+    /// Such fields are an error.
     Strict,
 }
 
@@ -68,7 +68,7 @@ pub struct TypeMeta {
     pub kind: String,
 }
 
-/// What is wrong with bytes that are to be a JSON object, in Go's words.
+/// Why the bytes are not a JSON object, in Go's words.
 pub fn json_object_fault(bytes: &[u8]) -> Option<String> {
     if let Err(fault) = go_json::check(bytes) {
         return Some(fault);

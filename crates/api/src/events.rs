@@ -1,7 +1,7 @@
 //! Recording Events: equal ones are counted together, similar ones combined, and a flood is dropped.
 //!
-//! The recorder is a value that answers with what to write; it writes nothing and reads no clock.
-//! The rules are those of client-go's legacy recorder (`k8s.io/client-go/tools/record`).
+//! The recorder is a value that returns writes; it writes nothing and reads no clock. The rules are those of
+//! client-go's legacy recorder (`k8s.io/client-go/tools/record`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,7 +26,7 @@ const BURST: f64 = 25.0;
 const REFILL_PER_SECOND: f64 = 1.0 / 300.0;
 /// An event that was last written this long ago may be gone (they live for an hour), so it is created anew.
 const COUNTED_WITHIN: Duration = Duration::from_mins(55);
-/// What the message of a combined event begins with.
+/// The message prefix of a combined event.
 const COMBINED: &str = "(combined from similar events): ";
 
 /// The type of an Event.
@@ -50,9 +50,9 @@ impl fmt::Display for EventType {
 /// An Event to record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
-    /// What it is about.
+    /// The Event's object.
     pub regarding: ObjectKey,
-    /// The uid of what it is about (a node's own name for a node's events, as kubelets do).
+    /// The uid of that object (a node's own name for a node's events, as kubelets do).
     pub uid: Option<Uid>,
     /// The part of the object that it is about, as in `spec.containers{web}`.
     pub field_path: Option<String>,
@@ -78,7 +78,7 @@ impl EventRecord {
     }
 }
 
-/// What to write for an Event.
+/// The write for an Event.
 #[derive(Clone, Debug, PartialEq)]
 pub enum EventWrite {
     /// POST this `v1` Event to this namespace.
@@ -99,11 +99,11 @@ pub enum EventWrite {
     },
 }
 
-/// Who records, about what: what the spam filter counts by.
+/// The reporter and the object: the key of the spam filter.
 type Source = (Arc<str>, Option<Arc<str>>, ObjectKey, Option<Uid>);
-/// What similar events share.
+/// The key of similar events.
 type Group = (Source, Option<String>, EventType, &'static str);
-/// What equal events share; combined ones have no message of their own.
+/// The key of equal events; combined ones have no message of their own.
 type Identity = (Group, Option<String>);
 
 #[derive(Debug)]
@@ -125,7 +125,7 @@ struct Tokens {
     at: Timestamp,
 }
 
-/// Turns what happened into writes of Events. What it remembers is bounded, and may be lost without harm.
+/// Turns occurrences into writes of Events. Its state is bounded, and may be lost without harm.
 #[derive(Debug, Default)]
 pub struct EventRecorder {
     similar: Recent<Group, Similar>,
@@ -136,7 +136,7 @@ pub struct EventRecorder {
 }
 
 impl EventRecorder {
-    /// Decides what to write for one event of `component` (on `host`, for a node's agent); `None` when its source is flooding.
+    /// Decides the write for one event of `component` (on `host`, for a node's agent); `None` when its source is flooding.
     pub fn record(
         &mut self,
         component: &str,
@@ -266,7 +266,7 @@ fn event_object(
     })
 }
 
-/// A map of at most [`REMEMBERED_MAX`] entries that forgets what was used the longest ago.
+/// A map of at most [`REMEMBERED_MAX`] entries that forgets the least recently used.
 #[derive(Debug)]
 struct Recent<K, V> {
     entries: BTreeMap<K, (u64, V)>,

@@ -1,6 +1,6 @@
-//! Reading some fields of a JSON text: what is left out is skipped without being built.
+//! Reads selected fields of a JSON text, and skips the rest without building it.
 //!
-//! It is for who needs a few cells of many objects; whoever needs an object reads it whole.
+//! Use it for a few fields of many objects. To use a whole object, decode it.
 
 mod reader;
 
@@ -22,11 +22,11 @@ pub enum Fields {
 }
 
 impl Fields {
-    /// Reads them. What is left out is not checked: the text is one that was written as JSON.
+    /// Reads the fields. Skipped parts are not checked, so the text must come from a JSON encoder.
     ///
     /// # Errors
     ///
-    /// When the text ends early, or what is read of it is no JSON.
+    /// When the text ends early, or a selected part is not JSON.
     pub fn read(self, json: &[u8]) -> Result<Value, serde_json::Error> {
         let mut reader = Reader::new(json);
         let value = reader.value(self)?;

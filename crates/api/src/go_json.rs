@@ -1,4 +1,4 @@
-//! What Go's `encoding/json` says of a text that is no JSON.
+//! The syntax errors of Go's `encoding/json`.
 //!
 //! Clients see these words in answers, so they are worked out again here, after the fast parser has refused a text.
 //! Source of the words: <https://pkg.go.dev/encoding/json#SyntaxError>, as a real server answers them.
@@ -76,7 +76,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Reads what follows a value: true at the end of the text, false where another value begins.
+    /// Reads the text after a value: true at the end of the text, false where another value begins.
     fn end_value(&mut self) -> Result<bool, String> {
         loop {
             self.skip_space();

@@ -1,4 +1,4 @@
-//! What names things: groups, versions, kinds, resources, objects and revisions.
+//! Names and keys: groups, versions, kinds, resources, objects and revisions.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -59,7 +59,7 @@ impl Gvk {
     }
 }
 
-/// A group and the plural name of a resource: what an object is stored under, whatever version it was written in.
+/// A group and the plural name of a resource: the storage key for all its versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupResource {
     /// The group, empty for the core group.
@@ -82,7 +82,7 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// What an object is stored under. Keys order by resource, namespace, name, which is the order of every LIST.
+/// The key of a stored object. Keys order by resource, namespace, name, which is the order of every LIST.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ObjectKey {
     /// The resource.
@@ -100,7 +100,7 @@ impl ObjectKey {
     }
 }
 
-/// `deployments.apps default/web`, for messages to people who run the cluster.
+/// `deployments.apps default/web`, for messages to operators.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.namespace.is_empty() {

@@ -1,9 +1,9 @@
 //! The Kubernetes vocabulary: keys, metadata, the kind registry, the schema table, selectors, quantities, patches, codecs,
 //! and requests, responses and `Status` as plain values.
 //!
-//! This crate does no IO and knows no store, no controller and no transport.
-//! Typed kinds come from `k8s-openapi` and are read-only views: what is stored comes from JSON values through the schema table,
-//! because the embedder chooses `k8s-openapi`'s version feature and a typed round trip would drop fields.
+//! This crate does no IO and knows no store, no controller and no transport. Typed kinds come from `k8s-openapi` and are
+//! read-only views. Stored objects come from JSON values through the schema table. The embedder chooses `k8s-openapi`'s version
+//! feature and a typed round trip would drop fields.
 
 pub mod apply;
 mod canonical;

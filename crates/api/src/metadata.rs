@@ -28,7 +28,7 @@ pub struct OwnerReference {
     pub block_owner_deletion: Option<bool>,
 }
 
-/// What is read out of an object's `metadata`.
+/// The parsed fields of an object's `metadata`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
     /// `metadata.uid`, empty when there is none.
@@ -50,7 +50,7 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// Reads the metadata of an object; what is absent or of another type counts as absent.
+    /// Reads the metadata of an object; a field of the wrong type counts as absent.
     pub fn of(object: &Value) -> Self {
         let meta = &object["metadata"];
         let time = |name: &str| meta[name].as_str().and_then(|text| Timestamp::parse(text).ok());
@@ -78,7 +78,7 @@ impl Metadata {
     pub(crate) fn of_json(object: &str) -> Result<Self, serde_json::Error> {
         match serde_json::from_str::<Regular>(object) {
             Ok(Regular { metadata }) => Ok(metadata.into()),
-            // Something is of another type than it should be, or the text is no JSON: the tolerant way tells.
+            // A field has the wrong type, or the text is not JSON. The tolerant parser finds out which.
             Err(_) => Ok(Self::of(&serde_json::from_str(object)?)),
         }
     }

@@ -1,8 +1,8 @@
-//! The rules that names of objects, ports, keys and variables follow, each giving the texts of what is wrong.
+//! The rules that names of objects, ports, keys and variables follow, each giving its error messages.
 //!
 //! Source of rules and texts: `k8s.io/apimachinery/pkg/util/validation`.
 
-/// What the names of a kind look like.
+/// The rule for a kind's names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NameRule {
@@ -17,7 +17,7 @@ pub enum NameRule {
 }
 
 impl NameRule {
-    /// What is wrong with a name; with `prefix` it is the start of a generated one, which may end in a dash.
+    /// The defects of a name; with `prefix` it is the start of a generated one, which may end in a dash.
     pub fn check(self, name: &str, prefix: Prefix) -> Vec<String> {
         let masked;
         let name = match prefix {

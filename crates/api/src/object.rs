@@ -1,4 +1,4 @@
-//! An object as it is stored and passed around: canonical bytes, what was read out of them, and a revision.
+//! An object as it is stored and passed around: canonical bytes, their parsed metadata, and a revision.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,17 +11,17 @@ use serde_json::{Map, Value};
 use crate::fields::{depth, first_value};
 use crate::{Fields, Gvk, Metadata, ObjectKey, Revision, canonical_json};
 
-/// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...):
-/// worked out by who prepares a write, so that the store needs no schema.
+/// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The
+/// API server computes them, so that the store needs no schema.
 pub type Attributes = BTreeMap<String, String>;
 
-/// How many levels a stored value may nest, its own braces being the first. Parsers of JSON stop at some depth (`serde_json`, which reads
-/// it here and in most clients written in Rust, at 127), and what holds an object on its way, a list or an event, adds levels of its own.
+/// How many levels a stored value may nest, its own braces being the first. JSON parsers have a depth limit: 127 for `serde_json`, which
+/// most Rust clients use. A list or an event around the object adds more levels.
 pub const DEPTH_MAX: usize = 96;
 /// How many levels the parser reads that stored bodies are read with.
 const READ_DEPTH_MAX: usize = 127;
 
-/// Whether a value nests more than so many levels: a scalar has none, `{}` one. It looks no deeper than that.
+/// Whether a value nests more than `levels` deep: a scalar has none, `{}` one. It looks no deeper than that.
 pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
         Value::Array(items) => levels == 0 || items.iter().any(|item| is_deeper_than(item, levels - 1)),
@@ -34,10 +34,10 @@ pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
 const BODY_START: &[u8] = br#"{"metadata":{"#;
 /// Where its metadata starts.
 const METADATA_START: usize = br#"{"metadata":"#.len();
-/// What readers splice in, at most about.
+/// The approximate most bytes that readers splice in.
 const SPLICED_BYTES: usize = 128;
 
-/// The bytes of an object are not what its kind says.
+/// The bytes of an object do not match its kind.
 #[derive(Debug, thiserror::Error)]
 #[error("{key} does not decode")]
 pub struct DecodeError {
@@ -50,8 +50,8 @@ pub struct DecodeError {
 
 /// An immutable stored object. Its body is canonical JSON in the storage version, without `kind`, `apiVersion` and `resourceVersion`.
 ///
-/// A body that nests deeper than a parser reads is kept as it is, because every member must keep the same bytes. Readers are given what
-/// can be read of it instead: all but `metadata.managedFields`, or else the metadata that the store knows. See [`Self::is_readable`].
+/// A body that nests deeper than a parser reads is kept as it is, because every member must keep the same bytes. Readers get its
+/// readable part instead: all but `metadata.managedFields`, or else the metadata that the store knows. See [`Self::is_readable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     key: ObjectKey,
@@ -65,7 +65,7 @@ pub struct Object {
 impl Object {
     /// An object from its value; `kind`, `apiVersion` and `metadata.resourceVersion` in it are dropped.
     ///
-    /// The value must have a `metadata` object with at least a name: who prepares a write has checked that.
+    /// The value must have a `metadata` object with at least a name: the API server has checked that.
     pub fn new(key: ObjectKey, revision: Revision, mut value: Value, attributes: Attributes) -> Self {
         strip(&mut value);
         let metadata = Metadata::of(&value);
@@ -108,7 +108,7 @@ impl Object {
         self.revision
     }
 
-    /// What was read out of its metadata.
+    /// The object's parsed metadata.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
@@ -128,17 +128,17 @@ impl Object {
         &self.body
     }
 
-    /// Whether all of the body can be read. Nobody can write one that cannot, but a log of an earlier version may hold one.
+    /// Whether the whole body is readable. Clients cannot store an unreadable body, but an earlier version's log may hold one.
     pub fn is_readable(&self) -> bool {
         self.readable
     }
 
-    /// The canonical bytes of what can be read.
+    /// The canonical bytes of the readable part.
     fn text(&self) -> Cow<'_, [u8]> {
         if self.readable { Cow::Borrowed(&self.body) } else { Cow::Owned(self.salvaged()) }
     }
 
-    /// What can be read of a body that nests too deeply.
+    /// The readable part of a body that nests too deeply.
     fn salvaged(&self) -> Vec<u8> {
         const ALL_BUT_MANAGED_FIELDS: Fields =
             Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
@@ -227,7 +227,7 @@ fn remove_resource_version(metadata: &mut Map<String, Value>) {
     metadata.remove("resourceVersion");
 }
 
-/// A change that a watcher is told of.
+/// A change that a watcher receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEvent {
     /// The object is new to the watcher.
@@ -236,7 +236,7 @@ pub enum WatchEvent {
     Modified(Arc<Object>),
     /// The object is gone, or no longer matches; this is its last state, at the revision that took it away.
     Deleted(Arc<Object>),
-    /// Everything up to this revision has been told.
+    /// The watch has sent every change up to this revision.
     Bookmark(Revision),
 }
 

@@ -1,8 +1,8 @@
 //! The OpenAPI v3 documents, one a group version, made out of the registry and the schema table.
 //!
-//! kubectl reads them before `apply`, `create`, `replace`, `diff` and for `explain`: it looks for the PATCH operation of a kind and
+//! kubectl reads them before `apply`, `create`, `replace`, `diff` and for `explain`. It looks for the PATCH operation of a kind and
 //! its `fieldValidation` parameter, and for the keys by which lists merge. Making a document takes milliseconds and its bytes never
-//! change for a registry, so that who serves them keeps them.
+//! change for a registry, so the server caches them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

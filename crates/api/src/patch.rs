@@ -27,7 +27,7 @@ pub enum PatchError {
     /// 400: the body is not JSON, or not of the form that its content type asks for.
     #[error("error decoding patch: {reason}")]
     Malformed {
-        /// What is wrong with it.
+        /// The description of the defect.
         reason: String,
     },
     /// 413: a JSON patch of too many operations.
@@ -137,7 +137,7 @@ pub fn decode(body: &[u8]) -> Result<Value, PatchError> {
     })
 }
 
-/// What Go's decoder says to a body of the wrong JSON type.
+/// The error of Go's decoder for a body of the wrong JSON type.
 fn unexpected(value: &Value, wanted: &str) -> PatchError {
     let found = match value {
         Value::Null => "null",

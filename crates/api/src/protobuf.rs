@@ -1,10 +1,9 @@
 //! Kubernetes' protobuf, decoding only: typed clients send bodies in it and accept JSON answers.
 //!
 //! A body is four bytes, `k8s\0`, and a `runtime.Unknown` with the kind and the message of the object. The message is read by the
-//! schema table: a field's number leads to its JSON name, and its shape to how it is written on the wire. Where protobuf nests an
-//! embedded Go struct, JSON has its fields side by side; quantities, times and `IntOrString` are small messages.
-//! Nothing here panics, whatever the bytes are; what it reads goes through [`decode_value`], so that a
-//! body means the same in both encodings.
+//! schema table. A field's number leads to its JSON name, and its shape to how it is written on the wire. Where protobuf nests an
+//! embedded Go struct, JSON has its fields side by side; quantities, times and `IntOrString` are small messages. No input causes
+//! a panic. The result goes through [`decode_value`], so that a body means the same in both encodings.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +60,7 @@ pub enum ProtobufError {
         /// The JSON name of the field.
         field: String,
     },
-    /// Embedded JSON is none.
+    /// The embedded JSON is invalid.
     #[error("proto: field {field} contains invalid JSON")]
     Json {
         /// The JSON name of the field.
@@ -271,7 +270,7 @@ fn value(
     Ok(match shape {
         Shape::String => Value::from(payload.text(name)?),
         Shape::Bytes => Value::String(BASE64_STANDARD.encode(payload.bytes(name)?)),
-        // Negative numbers are written as 64 bits whatever their type; 32 bits are cut as Go cuts them.
+        // Negative numbers are written as 64 bits regardless of their type; 32 bits are cut as Go cuts them.
         Shape::Integer { bits: 32 } => Value::from(payload.varint(name)? as i32),
         Shape::Integer { .. } => Value::from(payload.varint(name)?.cast_signed()),
         Shape::Boolean => Value::Bool(payload.varint(name)? != 0),

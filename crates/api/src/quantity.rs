@@ -75,8 +75,8 @@ impl Quantity {
         Ord::max(self, other)
     }
 
-    /// Rewrites a quantity as Kubernetes stores it: the same suffix family with the largest suffix that leaves a whole number
-    /// (`1000m` becomes `1`, `1024Mi` becomes `1Gi`).
+    /// Rewrites a quantity as Kubernetes stores it: the same suffix family with the largest suffix that leaves a whole
+    /// number. `1000m` becomes `1`, and `1024Mi` becomes `1Gi`.
     pub fn canonical(text: &str) -> Result<String, ParseQuantityError> {
         let quantity: Self = text.parse()?;
         let suffix = text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));

@@ -1,4 +1,4 @@
-//! The registry of kinds: what is served, under which names, with which verbs and which type of the schema.
+//! The registry of kinds: the served resources with their names, verbs and schema types.
 //!
 //! A registry is a value: the built-in rows, and the CustomResourceDefinitions of one view (`View::registry` in the store).
 //! The built-in kinds are the rows of `registry/builtin.tsv`: the next kind is one line of `served.txt` and its rules. Those of `registry/metrics.tsv` are
@@ -33,7 +33,7 @@ pub struct Subresource {
 /// A resource that is served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resource {
-    /// What it is stored under.
+    /// The resource's storage key.
     pub group_resource: GroupResource,
     /// Its kind and version.
     pub gvk: Gvk,
@@ -63,7 +63,7 @@ impl Resource {
         self.gvk.group_version.group != self.group_resource.group
     }
 
-    /// What messages call it: its own group, also where its objects are stored as another group's.
+    /// The resource's name in messages: its own group, also where its objects are stored as another group's.
     pub fn published(&self) -> GroupResource {
         let group = self.gvk.group_version.group.clone();
         GroupResource { group, resource: self.group_resource.resource.clone() }
@@ -92,7 +92,7 @@ pub struct Registry {
 #[derive(Debug)]
 struct Tables {
     resources: Vec<Resource>,
-    /// Indexes into `resources`, each sorted by what it is searched by.
+    /// Indexes into `resources`, each sorted by its search key.
     by_path: Vec<usize>,
     by_group_resource: Vec<usize>,
     by_gvk: Vec<usize>,
@@ -267,7 +267,7 @@ impl Registry {
         versions.min_by_key(|resource| version_priority(&resource.gvk.group_version.version)).or(Some(found))
     }
 
-    /// The first resource that an index, sorted by what `compare` looks at, holds equal.
+    /// The first resource that `compare` finds equal, in an index sorted by the same key.
     fn first(&self, index: &[usize], compare: impl Fn(&Resource) -> Ordering) -> Option<&Resource> {
         let resources = &self.tables.resources;
         let at = index.partition_point(|&index| compare(&resources[index]).is_lt());

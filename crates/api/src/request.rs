@@ -1,4 +1,4 @@
-//! Requests and responses as plain values: what a driver reads off a socket, and what a controller returns.
+//! Requests and responses as plain values: drivers read them from sockets, and controllers' actions become them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub enum Method {
     Delete,
 }
 
-/// Who asks.
+/// The user of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserInfo {
     /// The user's name, as in `admin` or `system:controller:deployment-controller`.
@@ -30,17 +30,17 @@ pub struct UserInfo {
     pub uid: String,
     /// The groups the user is in.
     pub groups: Vec<String>,
-    /// What the authenticator knows beside.
+    /// Further attributes from the authenticator.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl UserInfo {
-    /// Nobody in particular.
+    /// The anonymous user.
     pub fn anonymous() -> Self {
         Self { name: "system:anonymous".into(), groups: vec!["system:unauthenticated".into()], ..Self::default() }
     }
 
-    /// A user in `system:masters`, who may do everything.
+    /// A user in `system:masters`, which may do everything.
     pub fn admin(name: &str) -> Self {
         let groups = vec!["system:masters".into(), "system:authenticated".into()];
         Self { name: name.into(), groups, ..Self::default() }
@@ -89,7 +89,7 @@ pub struct Request {
     pub headers: Vec<(String, String)>,
     /// The body.
     pub body: Body,
-    /// Who asks.
+    /// The requesting user.
     pub user: UserInfo,
 }
 
@@ -151,7 +151,7 @@ pub struct Response {
     pub headers: Vec<(&'static str, String)>,
     /// The body in pieces, so that a list is not copied together.
     pub body: Vec<Bytes>,
-    /// What the audit log says of the request beyond its answer, by name. Clients are not sent it.
+    /// The audit annotations, by name. Clients do not receive them.
     pub annotations: Vec<(Cow<'static, str>, String)>,
 }
 

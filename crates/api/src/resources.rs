@@ -2,8 +2,8 @@
 
 use crate::GroupResource;
 
-/// The rows of guests' key-value store, in the namespaces of the ServiceAccounts that they belong to. Nobody serves them: they are
-/// reached through a node's port, and removed by the leader.
+/// The rows of guests' key-value store, in the namespaces of the ServiceAccounts that they belong to. The API does not serve them.
+/// Guests reach them through their node, and the leader removes them.
 pub const KEY_VALUES: GroupResource = GroupResource::builtin("coracle.dev", "keyvalues");
 
 macro_rules! resources {

@@ -19,7 +19,7 @@ pub use table::full_name;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TypeId(pub u32);
 
-/// What a field holds.
+/// The type of a field's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// Text.
@@ -85,7 +85,7 @@ pub struct PatchStrategy {
 pub struct Field {
     /// The JSON name.
     pub name: String,
-    /// What it holds.
+    /// The type of its value.
     pub shape: Shape,
     /// Whether the published schema says it is required.
     pub required: bool,
@@ -101,7 +101,7 @@ pub struct Field {
     pub patch_strategy: PatchStrategy,
     /// The key of a list that merges under strategic merge patch.
     pub merge_key: Option<String>,
-    /// The values of an enumeration; empty where it is none.
+    /// The values of an enumeration; empty for other fields.
     pub enumeration: Vec<String>,
     /// The protobuf field number; zero where it has none.
     pub proto_number: u32,
@@ -158,7 +158,7 @@ impl Type {
     }
 }
 
-/// What a protobuf field number of a type leads to.
+/// The member that a protobuf field number denotes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProtoMember {
     /// The field of this name.
@@ -230,7 +230,7 @@ impl Schema {
         (0..self.base().slots.len() as u32).map(|index| (TypeId(index), self.get(TypeId(index))))
     }
 
-    /// What a protobuf field number of a type leads to.
+    /// The member of a type with this protobuf field number.
     pub fn proto_member(&self, id: TypeId, number: u32) -> Option<&ProtoMember> {
         self.proto_members(id).get(&number)
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 mod parse;
 
-/// A selector that cannot be read; the message is what the client is told.
+/// An invalid selector, with the message for the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseSelectorError(pub String);
@@ -37,7 +37,7 @@ pub struct Requirement {
     pub key: String,
     /// How it compares.
     pub operator: Operator,
-    /// With what.
+    /// The values to compare with.
     pub values: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ impl LabelSelector {
         Self::default()
     }
 
-    /// Matches nothing: what an absent `LabelSelector` means in most specs.
+    /// Matches nothing, like an absent `LabelSelector` in most specs.
     pub fn nothing() -> Self {
         Self { requirements: Vec::new(), nothing: true }
     }
@@ -188,7 +188,7 @@ impl FieldSelector {
     }
 }
 
-/// Checks a qualified name, as label keys are: `[prefix/]name`; the error says what is wrong with it.
+/// Checks a qualified name, as label keys are: `[prefix/]name`; the error names the defect.
 pub fn check_label_key(key: &str) -> Result<(), String> {
     let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
     if prefix.is_some_and(|prefix| prefix.is_empty() || prefix.len() > 253 || !is_dns_subdomain(prefix)) {

@@ -1,6 +1,6 @@
-//! What a cluster's user may set for all of it: one object of a resource of Coracle's own, replicated like everything else.
+//! The cluster-wide settings: one object of a resource of Coracle's own, replicated like everything else.
 //!
-//! kube-apiserver and kube-controller-manager have flags for these; here every member goes by the same, whoever leads.
+//! kube-apiserver and kube-controller-manager have flags for these; here every member uses the same values.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::{GroupResource, ObjectKey};
 pub const SETTINGS: GroupResource = GroupResource::builtin("coracle.dev", "settings");
 /// Its only object.
 const NAME: &str = "cluster";
-/// How often a node is heard of within its grace.
+/// The number of a node's heartbeats within its grace period.
 const HEARTBEATS_PER_GRACE: u32 = 4;
-/// How often a node is heard of where the grace allows it: kubelets renew their Lease as often.
+/// The heartbeat interval, if the grace period allows it: kubelets renew their Lease as often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A cluster's settings.
@@ -25,12 +25,12 @@ pub struct ClusterSettings {
     /// How many seconds a node may be silent before it counts as gone, 2 to 3,600
     /// (`--node-monitor-grace-period` of kube-controller-manager; 50 since Kubernetes 1.32).
     pub node_grace_seconds: u64,
-    /// How many seconds a pod that says nothing of it stays bound to a node that is gone or not ready, 0 to 86,400
-    /// (`--default-not-ready-toleration-seconds` and `--default-unreachable-toleration-seconds` of kube-apiserver; 300).
-    /// It goes into new pods.
+    /// How many seconds a pod without its own toleration stays bound to a node that is gone or not ready. The range is 0
+    /// to 86,400 (`--default-not-ready-toleration-seconds` and `--default-unreachable-toleration-seconds` of
+    /// kube-apiserver; 300). It goes into new pods.
     pub pod_toleration_seconds: u64,
-    /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to 2,592,000 (30 days); a day, because
-    /// laptops sleep. It stays a member, and votes again when it is needed.
+    /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to 2,592,000 (30 days). The default is
+    /// a day, because laptops sleep. It stays a member, and votes again when it is needed.
     pub voter_silence_seconds: u64,
     /// Whether Services may name no new `externalIPs` (the admission plugin `DenyServiceExternalIPs` of kube-apiserver; they may).
     #[serde(rename = "denyServiceExternalIPs")]
@@ -62,7 +62,7 @@ impl ClusterSettings {
         ObjectKey::new(SETTINGS, "", NAME)
     }
 
-    /// What is stored.
+    /// The stored body.
     pub fn body(&self) -> Value {
         json!({"metadata": {"name": NAME}, "spec": self})
     }
@@ -72,7 +72,7 @@ impl ClusterSettings {
         Duration::from_secs(self.node_grace_seconds)
     }
 
-    /// How often a node has to be heard of.
+    /// The interval of a node's heartbeats.
     pub fn heartbeat_interval(&self) -> Duration {
         HEARTBEAT_INTERVAL.min(self.node_grace() / HEARTBEATS_PER_GRACE)
     }
@@ -81,7 +81,7 @@ impl ClusterSettings {
     ///
     /// # Errors
     ///
-    /// What is out of its range, as a sentence.
+    /// A message that names the setting out of range.
     pub fn check(&self) -> Result<(), String> {
         if !(2..=3_600).contains(&self.node_grace_seconds) {
             return Err("a node's grace is 2 seconds to an hour".into());

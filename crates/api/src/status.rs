@@ -16,7 +16,7 @@ pub enum Reason {
     AlreadyExists,
     /// 400: the request cannot be understood.
     BadRequest,
-    /// 409: the object is not what the request was made for.
+    /// 409: the object has changed since the client read it.
     Conflict,
     /// 410: the revision is no longer kept.
     Expired,
@@ -36,7 +36,7 @@ pub enum Reason {
     NotFound,
     /// 413: the body is too large.
     RequestEntityTooLarge,
-    /// 503: nobody can answer now.
+    /// 503: the server cannot answer now.
     ServiceUnavailable,
     /// 500: the server ran out of time and the request may be tried again.
     ServerTimeout,
@@ -44,7 +44,7 @@ pub enum Reason {
     Timeout,
     /// 429: too many requests.
     TooManyRequests,
-    /// 401: nobody knows this user.
+    /// 401: authentication failed.
     Unauthorized,
     /// 415: the body is of a type that is not understood.
     UnsupportedMediaType,
@@ -56,7 +56,7 @@ pub struct Cause {
     /// `FieldValueRequired`, `FieldManagerConflict`, ...
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// What is wrong.
+    /// The description of the problem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// Which field, as in `spec.containers[0].name`.
@@ -64,7 +64,7 @@ pub struct Cause {
     pub field: String,
 }
 
-/// What a status is about.
+/// The object that a status refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StatusDetails {
@@ -119,13 +119,13 @@ impl Cause {
 pub struct Status {
     /// `Success` or `Failure`.
     pub status: String,
-    /// What happened, for people.
+    /// The description for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// Why, for programs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Reason>,
-    /// What it is about.
+    /// The object that the status refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<StatusDetails>,
     /// The HTTP status code; zero for a bare success.

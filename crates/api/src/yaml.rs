@@ -1,7 +1,7 @@
 //! YAML in and out: request bodies and manifests are read into JSON values, answers are written for `Accept: application/yaml`.
 //!
-//! What a scalar means is what kubectl takes it for: booleans of YAML 1.1 and numbers with a leading zero in base eight, so that
-//! `defaultMode: 0644` is 420. Aliases and nesting are bounded by the parser's budgets.
+//! Scalars follow kubectl: booleans are those of YAML 1.1, and a leading zero means octal, so `defaultMode: 0644` is 420.
+//! Aliases and nesting are bounded by the parser's budgets.
 
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ pub struct YamlError {
     pub line: u64,
     /// The column, from one.
     pub column: u64,
-    /// What is wrong, on one line.
+    /// The problem, on one line.
     pub message: String,
 }
 
@@ -42,7 +42,7 @@ fn options() -> serde_saphyr::Options {
 
 /// Reads one document: the body of a request.
 pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
-    // JSON is YAML, and most of what is sent as YAML is JSON.
+    // JSON is YAML, and most YAML bodies are JSON.
     if bytes.first() == Some(&b'{')
         && let Ok(value) = serde_json::from_slice(bytes)
     {

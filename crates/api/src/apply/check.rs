@@ -10,12 +10,12 @@ use super::typed::{Parts, Spec};
 use crate::patch::go_print;
 use crate::schema::{Schema, Shape};
 
-/// What does not fit, and where.
+/// A mismatch with the schema, and its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Misfit {
     /// The path, as messages show it.
     path: String,
-    /// What is wrong.
+    /// The description of the mismatch.
     message: String,
 }
 

@@ -1,4 +1,4 @@
-//! What differs between two values of a type, as paths.
+//! The differences between two values of a type, as paths.
 
 use std::sync::LazyLock;
 
@@ -9,7 +9,7 @@ use super::path::PathElement;
 use super::typed::{Parts, Spec, elements};
 use crate::schema::{Field, Schema, Shape};
 
-/// The paths that differ. What was added and what was modified are one set: every rule treats them alike.
+/// The paths that differ. Added and modified paths are one set: every rule treats them alike.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Comparison {
     pub(super) changed: FieldSet,
@@ -33,7 +33,7 @@ pub(super) fn compare(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new:
     difference(schema, spec, Some(old.unwrap_or(&EMPTY)), Some(new)).under
 }
 
-/// What differs at one place and under it.
+/// The differences at one place and under it.
 #[derive(Default)]
 struct Difference {
     changed: bool,
@@ -82,7 +82,7 @@ fn difference(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: Option<
             }
             match (elements(schema, parts, old_list), elements(schema, parts, new_list)) {
                 (Some(old_items), Some(new_items)) => lists(schema, parts, &old_items, &new_items),
-                // Items that are known by nothing: only the list as a whole can be told apart.
+                // The items have no keys, so the list compares as a whole.
                 _ => return Difference::leaf(old, new),
             }
         }
@@ -92,7 +92,7 @@ fn difference(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: Option<
     out
 }
 
-/// An object became something else, or the reverse, where no schema says what belongs there.
+/// An object became something else, or the reverse, where no schema gives the type.
 fn replaced(schema: &Schema, spec: Spec<'_>, old: &Value, new: &Value) -> Difference {
     let gone = difference(schema, spec, Some(old), None).under.removed;
     let come = difference(schema, spec, None, Some(new)).under.changed;
@@ -127,9 +127,9 @@ fn maps(
     out
 }
 
-/// What stands in an object of a built-in type for a field that is not given: Go's structs are never absent, and a field without
-/// `omitempty` has its zero value. So a manager that fills in `spec.replicas` changes `spec`, and does not add (and own) it; and a
-/// manager that creates an object owns none of its zero values.
+/// The implied value of an absent field in a built-in type. Go's structs are never absent, and a field without `omitempty` has its
+/// zero value. So a manager that fills in `spec.replicas` changes `spec` but does not own it. An object's creator owns none of its
+/// zero values.
 fn implied(field: &Field) -> Option<&'static Value> {
     match field.shape {
         _ if field.omit_zero => None,
@@ -144,7 +144,7 @@ fn implied(field: &Field) -> Option<&'static Value> {
     }
 }
 
-/// Compares items by what they are known by; both lists are in the order of that. Items given twice are compared as a whole.
+/// Compares the items of two lists that are sorted by key. Items given twice are compared as a whole.
 fn lists(
     schema: &Schema,
     parts: Parts<'_>,

@@ -1,6 +1,6 @@
 //! A set of paths into an object, as a trie, and its JSON form FieldsV1.
 //!
-//! A path is in the set when the last node of it is a member: an inner node may be one too (`.` in FieldsV1), or only lead further.
+//! A path is in the set when the last node of it is a member. An inner node may be one too (`.` in FieldsV1), or only lead further.
 
 use std::cmp::Ordering;
 
@@ -62,7 +62,7 @@ impl FieldSet {
         self.nodes.is_empty()
     }
 
-    /// Adds what is known of one element; elements mostly come in order, which is the fast way.
+    /// Adds one element with its children; elements mostly come in order, which is the fast way.
     pub(super) fn add(&mut self, element: PathElement, member: bool, children: Self) {
         let node = Node { element, member, children };
         if !node.is_needed() {
@@ -87,7 +87,7 @@ impl FieldSet {
         self.nodes.binary_search_by(|node| node.element.cmp(element)).ok().map(|index| &self.nodes[index])
     }
 
-    /// Whether the path of this one element is in the set, and what is under it.
+    /// Whether the path of this one element is in the set, and its children.
     pub(super) fn under(&self, element: &PathElement) -> (bool, Option<&Self>) {
         self.find(element).map_or((false, None), |node| (node.member, Some(&node.children)))
     }
@@ -99,7 +99,7 @@ impl FieldSet {
         parent.and_then(|set| set.find(last)).is_some_and(|node| node.member)
     }
 
-    /// What is in either.
+    /// The paths in either set.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
         if self.is_empty() {
@@ -128,7 +128,7 @@ impl FieldSet {
         Self { nodes }
     }
 
-    /// What is in both.
+    /// The paths in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         self.filter(|node| {
@@ -137,7 +137,7 @@ impl FieldSet {
         })
     }
 
-    /// What is in this set and not in the other; what lies under a path of the other stays.
+    /// The paths of this set that the other lacks. Children of the other's paths stay.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         self.filter(|node| {
@@ -148,7 +148,7 @@ impl FieldSet {
         })
     }
 
-    /// What is in this set and neither in the other nor under a path of the other.
+    /// The paths of this set that are neither in the other nor under a path of the other.
     #[must_use]
     pub fn difference_with_children(&self, other: &Self) -> Self {
         self.filter(|node| match other.find(&node.element) {
@@ -183,7 +183,7 @@ impl FieldSet {
         Self { nodes: nodes.collect() }
     }
 
-    /// Every path: at each level the members first, then what lies deeper, as Kubernetes lists conflicts.
+    /// Every path: at each level the members first, then the children, as Kubernetes lists conflicts.
     pub fn paths(&self) -> Vec<Vec<PathElement>> {
         let (mut out, mut prefix) = (Vec::new(), Vec::new());
         self.visit(&mut prefix, &mut |path| out.push(path.to_vec()));

@@ -1,4 +1,4 @@
-//! What connects server-side apply with client-side `kubectl apply`: the annotation that holds the last applied configuration.
+//! The link between server-side apply and client-side `kubectl apply`: the annotation that holds the last applied configuration.
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,4 @@
-//! `metadata.managedFields`: who owns which fields of an object, and how every write but an apply changes that.
+//! `metadata.managedFields`: the owners of an object's fields, and their tracking for writes other than apply.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -20,7 +20,7 @@ const ANCIENT_CHANGES: &str = "ancient-changes";
 /// The manager of a write that names none.
 const UNKNOWN: &str = "unknown";
 
-/// What nobody owns: the server writes it, or it says which object this is.
+/// The fields without an owner: the server writes them, or they identify the object.
 static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
     FieldSet::of_fields(&[
         &["apiVersion"],
@@ -38,10 +38,10 @@ static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
     ])
 });
 
-/// What a write to the object itself cannot change where `/status` is a subresource.
+/// The fields that a write to the object itself cannot change where `/status` is a subresource.
 static RESET_BY_MAIN: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::of_fields(&[&["status"]]));
 
-/// What a write to `/status` cannot change.
+/// The fields that a write to `/status` cannot change.
 static RESET_BY_STATUS: LazyLock<FieldSet> =
     LazyLock::new(|| FieldSet::of_fields(&[&["spec"], &["metadata", "labels"]]));
 
@@ -58,7 +58,7 @@ pub enum DecodeError {
     /// Another type of fields than `FieldsV1`.
     #[error("invalid fieldsType {found:?} in managed fields entry {index}")]
     FieldsType {
-        /// What is there.
+        /// The actual value.
         found: String,
         /// In which entry.
         index: usize,
@@ -83,7 +83,7 @@ pub enum Operation {
     Update,
 }
 
-/// Who an entry belongs to. An applier has one entry a subresource, whatever versions it applied.
+/// The identity of an entry. An applier has one entry a subresource, across all versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Identity {
     pub(super) manager: String,
@@ -115,7 +115,7 @@ impl std::fmt::Display for Identity {
     }
 }
 
-/// What one manager owns.
+/// The fields that one manager owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) api_version: String,
@@ -130,7 +130,7 @@ pub(super) struct Managed {
 }
 
 impl Managed {
-    /// Reads `metadata.managedFields`; what is absent holds no entry.
+    /// Reads `metadata.managedFields`; an absent list holds no entry.
     pub(super) fn decode(list: Option<&Value>) -> Result<Self, DecodeError> {
         let mut entries = BTreeMap::new();
         for (index, value) in list.and_then(Value::as_array).into_iter().flatten().enumerate() {
@@ -182,7 +182,7 @@ impl Managed {
         set_managed_fields(object, self.encode());
     }
 
-    /// Takes fields from every manager; who is left with nothing is left out.
+    /// Takes fields from every manager, and drops managers without fields.
     pub(super) fn take(&mut self, lost: impl Fn(&Identity, &FieldSet) -> Option<FieldSet>) {
         self.entries.retain(|identity, entry| {
             if let Some(rest) = lost(identity, &entry.fields) {
@@ -273,7 +273,7 @@ impl Entry {
 /// A write that is not an apply.
 #[derive(Clone, Copy, Debug)]
 pub struct UpdateOptions<'a> {
-    /// The `fieldManager`, or what the user agent says; empty counts as `unknown`.
+    /// The `fieldManager`, or the name from the user agent; empty counts as `unknown`.
     pub manager: &'a str,
     /// The `apiVersion` that the object is written in.
     pub api_version: &'a str,
@@ -285,12 +285,12 @@ pub struct UpdateOptions<'a> {
     pub status_subresource: bool,
 }
 
-/// Gives `new` its `metadata.managedFields`: the manager comes to own what the write added or modified, everyone loses what it
-/// modified or removed.
+/// Gives `new` its `metadata.managedFields`. The manager gains the added and modified fields. Other managers lose the modified
+/// ones, and all lose the removed ones.
 ///
-/// `live` is the object before, absent at a create; `new` is the object after defaulting, before admission changes it, with
-/// whatever `managedFields` the client sent. An empty list (or one empty entry) starts the record anew, and an existing object
-/// without a record stays without one until somebody applies; a list that does not read counts as not sent.
+/// `live` is the old object, absent at a create. `new` is the object after defaulting and before admission, with the client's
+/// `managedFields`. An empty list, or one empty entry, resets the record. An existing object without a record gets none until
+/// its first apply. An invalid list counts as absent.
 pub fn track_update(
     schema: &Schema,
     type_id: TypeId,
@@ -299,7 +299,7 @@ pub fn track_update(
     options: &UpdateOptions<'_>,
 ) {
     let before = live.and_then(managed_fields);
-    // What a client read and sent back unchanged is what is there.
+    // A list that the client sent back unchanged needs no decoding.
     let sent = take_managed_fields(new).filter(|sent| options.subresource.is_empty() && Some(sent) != before);
     let comparison = compare_owned(schema, type_id, live, new, options.subresource, options.status_subresource);
     let given = match &sent {
@@ -325,7 +325,7 @@ pub(super) fn synthetic(schema: &Schema, type_id: TypeId, live: &Value, options:
     managed
 }
 
-/// What a write changed of what can be owned.
+/// The ownable fields that a write changed.
 pub(super) fn compare_owned(
     schema: &Schema,
     type_id: TypeId,
@@ -342,7 +342,7 @@ pub(super) fn compare_owned(
     Comparison { changed: without_unowned(&comparison.changed), removed: without_unowned(&comparison.removed) }
 }
 
-/// What a write through this path leaves as it is, whatever it says.
+/// The fields that a write through this path can never change.
 pub(super) fn reset_fields(subresource: &str, status_subresource: bool) -> Option<&'static FieldSet> {
     match subresource {
         "" if status_subresource => Some(&RESET_BY_MAIN),
@@ -381,8 +381,8 @@ pub(super) fn set_managed_fields(object: &mut Value, list: Option<Value>) {
     };
 }
 
-/// Whether a write changes nothing but the times of managed fields (and the `resourceVersion`, which is the server's to set);
-/// if so, `new` gets the live object's managed fields, so that it is not written and clients see no new times.
+/// Whether a write changes nothing but the times of managed fields (and the `resourceVersion`, which is the server's to set).
+/// If so, `new` gets the live object's managed fields, so that it is not written and clients see no new times.
 pub fn keep_times_if_unchanged(live: &Value, new: &mut Value) -> bool {
     let (Some(old), Some(now)) = (live.as_object(), new.as_object()) else { return live == new };
     let same_body = old.len() == now.len()

@@ -8,7 +8,7 @@ use super::path::PathElement;
 use super::typed::{Parts, Spec};
 use crate::schema::Schema;
 
-/// The live value with the configuration over it. A null stays for the decoder, which knows the zero value of its type: it leaves
+/// The live value with the configuration over it. A null stays for the decoder, which knows the zero value of its type. It leaves
 /// out a field, and keeps the entry of a map.
 ///
 /// Objects, maps, sets and keyed lists merge; everything else is the configuration's. Items that the configuration names stand in
@@ -66,7 +66,7 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
     let given: BTreeMap<&PathElement, &Value> = config_keys.iter().zip(config).collect();
     let mut known: BTreeMap<&PathElement, Option<&Value>> = BTreeMap::new();
     for (key, item) in live_keys.iter().zip(live) {
-        // Of an item that is there twice nothing is kept.
+        // A duplicate item keeps none of its live fields.
         known.entry(key).and_modify(|old| *old = None).or_insert(Some(item));
     }
     let lay = |key: &PathElement, item: &Value| match parts {
@@ -92,7 +92,7 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
                 behind.next();
             }
             (here, Some((key, item))) => {
-                // With nothing shared left to come, what stands here was laid before.
+                // With no shared items left, the current item is already placed.
                 let done = here.is_some_and(|(here, _)| here == key || shared.peek().is_none());
                 out.push(lay(key, item));
                 if shared.peek() == Some(key) {

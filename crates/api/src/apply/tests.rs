@@ -8,7 +8,7 @@ use crate::schema::{Field, ListType, Type};
 mod apply_cases;
 mod update_cases;
 
-/// What a real API server answered, by the name of its file.
+/// A real API server's answer, by the name of its file.
 #[track_caller]
 fn recorded(name: &str) -> Value {
     let text = match name {

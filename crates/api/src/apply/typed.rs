@@ -1,4 +1,4 @@
-//! Values seen through the schema: which parts are one value, which merge, and by what their items are known.
+//! Values seen through the schema: which parts are one value, which merge, and which keys identify list items.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::field_set::FieldSet;
 use super::path::{PathElement, Scalar};
 use crate::schema::{Field, ListType, Schema, Shape, Type, TypeId};
 
-/// How the value at one place is seen: its shape, and what its field says of it.
+/// How the value at one place is seen: its shape, and its field's merge options.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spec<'s> {
     pub(super) shape: &'s Shape,
@@ -15,10 +15,10 @@ pub(super) struct Spec<'s> {
     list_type: &'s ListType,
 }
 
-/// What a value is made of under apply.
+/// The structure of a value under apply.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Parts<'s> {
-    /// One value: a scalar, or what is atomic.
+    /// One value: a scalar, or an atomic list or map.
     Leaf,
     /// The fields of a type.
     Fields(&'s Type),
@@ -50,7 +50,7 @@ impl<'s> Spec<'s> {
         Self { shape: &field.shape, atomic: field.atomic, granular: field.granular, list_type: &field.list_type }
     }
 
-    /// What a value is made of; without a schema it is deduced from the value: objects have entries, the rest is one value.
+    /// The structure of a value. Without a schema, objects have entries and any other value is a leaf.
     pub(super) fn parts(self, schema: &'s Schema, value: &Value) -> Parts<'s> {
         const ANY: Spec<'static> =
             Spec { shape: &Shape::Any, atomic: false, granular: false, list_type: &ListType::Atomic };
@@ -89,7 +89,7 @@ impl<'s> Parts<'s> {
         }
     }
 
-    /// What an item of a set or a keyed list is known by, or why it is not.
+    /// The key of an item in a set or keyed list, or why it has none.
     pub(super) fn element(self, schema: &Schema, item: &Value) -> Result<PathElement, String> {
         match self {
             Parts::Items(keys, spec) => keyed_element(schema, keys, spec, item),
@@ -132,7 +132,7 @@ fn keyed_element(schema: &Schema, keys: &[String], spec: Spec<'_>, item: &Value)
     Ok(PathElement::Key(found))
 }
 
-/// The items of a list with what they are known by, in the order of that; `None` if one of them is not known by anything.
+/// The items of a list, sorted by key; `None` if an item has no key.
 pub(super) fn elements<'v>(
     schema: &Schema,
     parts: Parts<'_>,
@@ -147,17 +147,17 @@ pub(super) fn elements<'v>(
     Some(out)
 }
 
-/// The paths of a value, which are what its author owns under apply.
+/// The paths of a value, which its author owns under apply.
 pub(super) fn field_set(schema: &Schema, spec: Spec<'_>, value: &Value) -> FieldSet {
     owned(schema, spec, value).1
 }
 
-/// The paths of a value of a type: what a manager that applies it owns.
+/// The paths of a value of a type, which a manager that applies it owns.
 pub fn to_field_set(schema: &Schema, type_id: TypeId, value: &Value) -> FieldSet {
     field_set(schema, Spec::of_type(&Shape::Object(type_id)), value)
 }
 
-/// Whether the place itself is owned, and what is owned under it.
+/// Whether the place itself is owned, and the owned paths under it.
 fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
     let parts = spec.parts(schema, value);
     let mut set = FieldSet::new();
@@ -175,7 +175,7 @@ fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
             for group in elements(schema, parts, Some(list)).unwrap_or_default().chunk_by(|a, b| a.0 == b.0) {
                 let children = match (parts, group) {
                     (Parts::Items(_, spec), [(_, item)]) => field_set(schema, spec, item),
-                    // Of items that are given twice nothing finer can be owned.
+                    // A duplicate item can only be owned as a whole.
                     _ => FieldSet::new(),
                 };
                 set.add(group[0].0.clone(), true, children);
@@ -203,7 +203,7 @@ pub(super) fn with_named_fields(schema: &Schema, spec: Spec<'_>, set: &FieldSet)
     )
 }
 
-/// What is left of a value without the paths of a set; `None` if that is nothing.
+/// A value without the paths of a set; `None` if nothing remains.
 pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &FieldSet) -> Option<Value> {
     let parts = spec.parts(schema, value);
     match (parts, value) {

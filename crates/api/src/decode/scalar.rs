@@ -103,7 +103,7 @@ fn without_fraction(time: DateTime) -> DateTime {
     time.date().at(time.hour(), time.minute(), time.second(), 0)
 }
 
-/// What may stand behind the seconds.
+/// The fraction that may follow the seconds.
 #[derive(Clone, Copy)]
 enum Fraction {
     Any,

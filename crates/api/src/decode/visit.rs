@@ -17,7 +17,7 @@ const PROBLEMS_MAX: usize = 100;
 /// Items of all lists of a body. Three bytes of JSON make an item, which takes up to a kilobyte once it is decoded.
 const ITEMS_MAX: usize = 100_000;
 
-/// What is known while a body is read.
+/// The state of reading a body.
 pub(super) struct Context<'s> {
     pub(super) schema: &'s Schema,
     reports: bool,
@@ -144,7 +144,7 @@ static OWN_TYPES: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
     lines.filter_map(|line| line.split_once('\t')).collect()
 });
 
-/// What Go's errors call a JSON value.
+/// The name of a JSON value's type in Go's errors.
 pub(super) fn go_kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -195,7 +195,7 @@ impl<'c, 's, 'p> Seed<'c, 's, 'p> {
     }
 
     fn mismatch<T, E: serde::de::Error>(self, found: &str) -> Result<T, E> {
-        // A quantity unmarshals itself: whatever is none fails as a text that is none.
+        // A quantity unmarshals itself: a value of any wrong type fails like an invalid text.
         let text = match self.shape {
             Shape::Quantity => crate::quantity::ParseQuantityError.to_string(),
             shape => self.context.mismatch(found, &self.context.expected(shape)),
@@ -396,7 +396,7 @@ fn is_omitted(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Adds what Go writes although nothing was given for it.
+/// Adds the absent fields that Go always writes.
 fn fill(schema: &Schema, id: TypeId, object: &mut Map<String, Value>) {
     let fields = &schema.get(id).fields;
     for name in schema.written_when_absent(id) {

@@ -1,6 +1,6 @@
-//! The reader behind [`Fields`]: it walks over a JSON text, and builds only what is asked for.
+//! The reader behind [`Fields`]: it walks over a JSON text, and builds only the selected fields.
 //!
-//! What it skips it does not check. It reads what this process stored; bytes from outside are for `serde_json`.
+//! It does not check skipped parts. Use it for stored objects, and `serde_json` for outside input.
 
 use serde::de::Error as _;
 use serde_json::{Error, Map, Value};

@@ -1,10 +1,10 @@
-//! Descriptions of types and fields, out of a text that whoever embeds the API server brings along: none is in this library.
+//! Descriptions of types and fields, out of a text that the embedding program supplies: none is in this library.
 
 use std::collections::BTreeMap;
 
-/// Descriptions by type and field, borrowed from a text of lines: the type's full name, the field's JSON name (empty for the
-/// type itself) and the description, parted by tabs; in a description the end of a line and a backslash are `\n` and `\\`.
-/// A line of another form says nothing.
+/// Descriptions by type and field, borrowed from a text. Each line has three tab-separated columns: the type's full name,
+/// the field's JSON name (empty for the type), and the description. A description escapes newlines and backslashes as `\n`
+/// and `\\`. The parser ignores other lines.
 #[derive(Clone, Debug, Default)]
 pub struct DescriptionTable<'a> {
     described: BTreeMap<(&'a str, &'a str), &'a str>,

@@ -17,18 +17,18 @@ const PATCHES: [&str; 4] = [
     "application/strategic-merge-patch+json",
 ];
 
-/// What an operation answers or takes.
+/// The request and response bodies of an operation.
 #[derive(Clone, Copy)]
 struct Bodies<'a> {
     request: Option<&'a str>,
     response: Option<&'a str>,
 }
 
-/// What the operations of a path share.
+/// The common target of a path's operations.
 struct Target<'a> {
     resource: &'a Resource,
     gvk: &'a Gvk,
-    /// What the ids of its operations end with: `AppsV1NamespacedDeploymentScale`.
+    /// The suffix of its operation ids: `AppsV1NamespacedDeploymentScale`.
     id: String,
 }
 

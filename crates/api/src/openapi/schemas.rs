@@ -1,4 +1,4 @@
-//! `components.schemas`: every type that the paths name, and what these lead to.
+//! `components.schemas`: every type that the paths name, and the types that these reference.
 
 use std::collections::BTreeSet;
 

@@ -12,7 +12,7 @@ pub const OPERATIONS_MAX: usize = 10_000;
 /// How many bytes of JSON the `copy` operations of one patch may make, roughly: Kubernetes' own bound. Moves to a deeper place count, too,
 /// because each of them is measured.
 pub const COPIED_BYTES_MAX: usize = 3 << 20;
-/// How many elements of lists the operations of one patch may shift, all together: each insertion moves what is behind it.
+/// How many elements of lists the operations of one patch may shift, all together: each insertion moves the later elements.
 const SHIFTED_MAX: usize = 64 << 20;
 
 /// The value that a JSON patch makes of another one; nothing is changed when one of its operations fails.
@@ -69,7 +69,7 @@ fn as_kubernetes(value: &Value, operation: PatchOperation) -> Option<PatchOperat
     }
 }
 
-/// What the operations of one patch may still cost.
+/// The remaining budget of one patch.
 struct Budget {
     copied: usize,
     shifted: usize,
@@ -116,7 +116,7 @@ impl Budget {
     }
 }
 
-/// The path of what holds the value that a path names.
+/// The path of a value's parent.
 fn parent(path: &str) -> &str {
     path.rfind('/').map_or("", |end| &path[..end])
 }

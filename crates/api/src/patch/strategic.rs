@@ -203,7 +203,7 @@ impl<'a> Merger<'a> {
     }
 }
 
-/// Takes the items with a `$patch` directive out of a list's patch: `delete` drops what it matches, `replace` drops everything.
+/// Takes the items with a `$patch` directive out of a list's patch: `delete` drops the matching items, `replace` drops everything.
 fn special_items(
     mut original: Vec<Value>,
     patch: Vec<Value>,
@@ -241,7 +241,7 @@ fn key_of<'v>(item: &'v Value, key: &str) -> Result<&'v Value, PatchError> {
     item.get(key).ok_or_else(|| PatchError::no_merge_key(item, key))
 }
 
-/// `$retainKeys`: deletes what it does not name; a patch that sets something else contradicts itself.
+/// `$retainKeys`: deletes the keys that it does not name; a patch that sets something else contradicts itself.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Result<(), PatchError> {
     let retained = match patch.remove(RETAIN_KEYS) {
         None => return Ok(()),
@@ -277,7 +277,7 @@ fn list_of(value: Option<Value>) -> Result<Option<Vec<Value>>, PatchError> {
     }
 }
 
-/// A value of the patch that meets nothing to merge with: without nulls, and without whatever carries a directive.
+/// A value of the patch that meets nothing to merge with: without nulls, and without any part that carries a directive.
 fn cleaned(value: Value) -> Option<Value> {
     match value {
         Value::Object(map) if map.contains_key(PATCH) => None,

@@ -258,7 +258,7 @@ fn set_element_order_alone_only_reorders() {
     check(json!({}), json!({"$setElementOrder/containers": [{"name": "b"}]}), json!({}));
 }
 
-/// What `kubectl apply` sends after an edit: the live object has a sidecar and defaults that the user never wrote.
+/// The patch that `kubectl apply` sends after an edit: the live object has a sidecar and defaults that the user never wrote.
 #[test]
 fn a_three_way_patch_of_kubectl_changes_adds_and_removes_only_what_the_user_changed() {
     let live = json!({"spec": {"replicas": 5, "template": {"spec": {

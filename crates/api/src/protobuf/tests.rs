@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::*;
 
-/// A message under construction: what a client's encoder does, driven by the same table.
+/// A message under construction. It imitates a client's encoder, from the same table.
 #[derive(Default)]
 struct Writer(Vec<u8>);
 
@@ -138,7 +138,7 @@ fn decode(type_name: &str, body: &[u8]) -> Result<Value, ProtobufError> {
     Envelope::open(body)?.decode(&schema, id)
 }
 
-/// Writes a value as a client would, and reads it back: what comes out is what the same value in JSON gives.
+/// Writes a value as a client would, and reads it back: the result equals that of the same value in JSON.
 #[track_caller]
 fn round_trip(type_name: &str, api_version: &str, value: Value) {
     let schema = Schema::builtin();

@@ -7,7 +7,7 @@ use super::ProtobufError;
 /// The largest field number there is.
 const FIELD_NUMBER_MAX: u64 = (1 << 29) - 1;
 
-/// What a field carries.
+/// The payload of a field.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Payload<'a> {
     Varint(u64),

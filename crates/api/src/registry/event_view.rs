@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::Resource;
 use crate::resources::EVENTS;
 
-/// The names of a field in core/v1, which is what is stored, and in events.k8s.io/v1.
+/// The names of a field in core/v1, the stored form, and in events.k8s.io/v1.
 const NAMES: [(&str, &str); 7] = [
     ("count", "deprecatedCount"),
     ("firstTimestamp", "deprecatedFirstTimestamp"),
@@ -17,12 +17,12 @@ const NAMES: [(&str, &str); 7] = [
 ];
 
 impl Resource {
-    /// Turns an object of this resource into what is stored; only a view (see [`Self::is_view`]) changes it.
+    /// Turns an object of this resource into the stored form; only a view (see [`Self::is_view`]) changes it.
     pub fn to_stored(&self, object: &mut Value) {
         self.rename(object, |(stored, shown)| (shown, stored));
     }
 
-    /// Turns what is stored into an object of this resource; only a view changes it.
+    /// Turns the stored form into an object of this resource; only a view changes it.
     pub fn from_stored(&self, object: &mut Value) {
         self.rename(object, |(stored, shown)| (stored, shown));
     }

@@ -1,8 +1,8 @@
 //! Reads the table of the built-in kinds, `builtin.tsv`: one kind a line, in discovery order, in columns:
 //!
 //! group, version, plural, singular, kind, scope, short names, categories, verbs, subresources
-//! (`name=[group/version.]Kind:verbs`, joined by `;`, the group left out where it is the kind's own), storage version hash,
-//! `1` where a PUT creates, and the group that its objects are stored under.
+//! (`name=[group/version.]Kind:verbs`, joined by `;`, the group left out where it is the kind's own). Then follow the
+//! storage version hash, `1` where a PUT creates, and the group that its objects are stored under.
 
 use std::borrow::Cow;
 

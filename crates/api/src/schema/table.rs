@@ -1,14 +1,15 @@
 //! Reads the compact table of the built-in types, `builtin.tsv`.
 //!
-//! A line that starts at the margin is a type: its name (`core.v1.Pod`, without `io.k8s.api.`), and `a` in a second column where
-//! objects of it are one value under apply. The lines under it start with a tab and are its fields, one a line, in columns:
+//! A line that starts at the margin is a type: its name (`core.v1.Pod`, without `io.k8s.api.`). An `a` in a second column makes
+//! its objects one value under apply. The lines under it start with a tab and are its fields, one a line, in columns:
 //!
-//! 1. the JSON name, or `+` for a message that protobuf nests and JSON does not (then: its number, and `number=name,...`),
-//!    or `=` for such a message that nests another (then: its number, and its type)
+//! 1. the JSON name, or `+` for a message that protobuf nests and JSON does not (then: its number, and `number=name,...`).
+//!    `=` stands for such a message that nests another (then: its number, and its type)
 //! 2. the shape: `string`, `bytes`, `int32`, `int64`, `number`, `boolean`, `quantity`, `int-or-string`, `time`, `micro-time`,
-//!    `any`, `schema-or` (a JSON schema, a boolean or a list), the name of a type, `[shape]` a list, `{shape}` a map
-//! 3. letters: `r` required, `p` a pointer in Go, `o` omitempty, `z` omitzero, `a` one value under apply, `g` not so
-//!    here, whatever the type says, `x` of a feature that is off
+//!    `any`, `schema-or` (a JSON schema, a boolean or a list). Otherwise the name of a type, `[shape]` a list, `{shape}` a
+//!    map
+//! 3. letters: `r` required, `p` a pointer in Go, `o` omitempty, `z` omitzero, `x` of a disabled feature. Under apply,
+//!    `a` is atomic and `g` is granular even for an atomic type
 //! 4. the protobuf number
 //! 5. how a list merges under apply: `set`, or `map:` and its keys; empty for atomic
 //! 6. how it merges under strategic merge patch: `merge`, `retainKeys`, `replace`, and `:` and the merge key

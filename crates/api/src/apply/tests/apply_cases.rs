@@ -91,7 +91,7 @@ fn what_is_given_up_is_removed_with_what_held_it() {
 fn what_nobody_applied_stays_where_something_holds_it() {
     let kind = Kind::deployment();
     let mut live = kind.apply(None, &deployment_config(1, "nginx:1"), "m1").unwrap();
-    // A default that the server filled in belongs to nobody.
+    // A default that the server filled in has no owner.
     live["spec"]["template"]["spec"]["dnsPolicy"] = json!("ClusterFirst");
     live["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = json!("IfNotPresent");
     let mut config = deployment_config(1, "nginx:1");
@@ -271,7 +271,7 @@ fn a_status_in_a_configuration_of_the_object_is_not_owned() {
     assert_eq!(applied["metadata"]["managedFields"][1]["subresource"], "status");
 }
 
-/// An object that client-side apply made: `kubectl` owns everything by updates, and the annotation says what it applied.
+/// An object that client-side apply made: `kubectl` owns everything by updates, and the annotation has its configuration.
 fn client_side_applied(data: &Value) -> Value {
     let mut object = config_map(data.clone());
     let last = format!("{}\n", config_map(data.clone()));

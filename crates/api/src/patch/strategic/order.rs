@@ -21,8 +21,8 @@ pub(super) fn hold_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>,
 
 /// Puts merged items in order: those that `wanted` names in its order, the others in the order of `before`.
 ///
-/// Where both kinds meet, an item stays in front of another only if it stood in front of it in `before`; otherwise what `wanted`
-/// names comes first. `key` is the merge key, empty for scalars.
+/// Where both kinds meet, an item stays in front of another only if it stood in front of it in `before`. Otherwise the items of
+/// `wanted` come first. `key` is the merge key, empty for scalars.
 pub(super) fn arrange(
     merged: Vec<Value>,
     wanted: &[Value],
