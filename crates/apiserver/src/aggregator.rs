@@ -37,7 +37,7 @@ pub struct Backend {
     pub ca_bundle: Option<Bytes>,
 }
 
-/// What is read of an APIService.
+/// The parsed fields of an APIService.
 #[derive(Debug, Deserialize)]
 #[serde(from = "Value")]
 struct ApiService {

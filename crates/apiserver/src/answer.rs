@@ -62,7 +62,7 @@ impl ListMeta {
 pub(crate) struct Presenter<'a> {
     /// The resource.
     pub(crate) resource: &'a Resource,
-    /// What its kind adds.
+    /// The rules of its kind.
     pub(crate) strategy: &'a Rules,
     /// Its definition, where it is a custom resource.
     pub(crate) custom: Option<&'a Custom>,
@@ -102,7 +102,7 @@ impl Presenter<'_> {
         out.extend_from_slice(&ordered(&value));
     }
 
-    /// An answer with what a dry run would have stored.
+    /// An answer with the object that a dry run would have stored.
     pub(crate) fn unstored(&self, code: u16, value: &Value) -> Response {
         let mut shown = value.clone();
         self.resource.from_stored(&mut shown);
@@ -209,7 +209,7 @@ pub(crate) fn indented(mut response: Response) -> Response {
     response
 }
 
-/// The value of a `Warning` header: 299 and a quoted string (RFC 9110); what is no visible ASCII is left out.
+/// The value of a `Warning` header: 299 and a quoted string (RFC 9110), with only visible ASCII.
 pub(crate) fn warning(text: &str) -> String {
     let mut out = String::from("299 - \"");
     for c in text.chars().filter(|c| c.is_ascii_graphic() || *c == ' ') {

@@ -1,5 +1,4 @@
-//! Audit: who did what, as Kubernetes writes it down. The policy says what of a request is recorded; here are its rules and the
-//! events, as values. Where they go is the driver's business.
+//! Audit policies and events in Kubernetes' format, as values. The driver writes the events.
 //!
 //! Source: `k8s.io/apiserver/pkg/audit` and `audit.k8s.io/v1`.
 
@@ -24,7 +23,7 @@ const USER_AGENT_MAX: usize = 1024;
 /// An event that is longer loses its bodies, as with Kubernetes' `--audit-log-truncate-enabled`.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// What the driver knows of a request beside the request itself.
+/// The driver's facts about a request's arrival.
 #[derive(Clone, Debug, Default)]
 pub struct Arrival {
     /// The `Audit-Id` of the answer.
@@ -46,7 +45,7 @@ pub enum Answered {
     Failed(Status),
 }
 
-/// What is written of one request.
+/// The audit record of one request.
 #[derive(Debug)]
 pub struct Record {
     recorded: Recorded,
@@ -99,7 +98,7 @@ impl Record {
         self.recorded.level >= Level::RequestResponse && self.event.contains_key("objectRef")
     }
 
-    /// What is known when the whole request is there: its object, whom it acts as, and whether it may.
+    /// Records the complete request: its object, its impersonated user and the authorization decision.
     pub fn arrived(&mut self, options: &ServerOptions, view: &View, request: &Request) {
         let access = Access::of(options, view);
         let acts_as = effective_user(access, request);
@@ -125,7 +124,7 @@ impl Record {
         }
     }
 
-    /// Completes what the path does not say of the object.
+    /// Completes the object reference with the fields that the path lacks.
     fn refer_to(&mut self, object: &Value) {
         let Some(reference) = self.event.get_mut("objectRef").and_then(Value::as_object_mut) else { return };
         for field in ["namespace", "name", "uid", "resourceVersion"] {
@@ -135,7 +134,7 @@ impl Record {
         }
     }
 
-    /// What admission says of the request beyond its answer.
+    /// Adds the audit annotations of admission.
     pub fn annotate(&mut self, annotations: &[(std::borrow::Cow<'static, str>, String)]) {
         if annotations.is_empty() {
             return;
@@ -224,7 +223,7 @@ fn decide(access: Access<'_>, request: &Request) -> Decision {
     }
 }
 
-/// The body as a value, whatever it is written in; none where it cannot be read, which its answer says.
+/// The body as a value, from any format. `None` for an unreadable body, which the response reports.
 fn body(request: &Request) -> Option<Value> {
     let bytes = match &request.body {
         Body::Empty => return None,
@@ -256,7 +255,7 @@ fn user(user: &UserInfo) -> Value {
     Value::Object(fields)
 }
 
-/// A failure without what has no bound.
+/// A failure without its unbounded fields.
 fn response_status(status: &Status) -> Value {
     let whole: Value = serde_json::from_slice(&status.to_json()).unwrap_or_default();
     let mut kept = Map::from_iter([("metadata".to_owned(), json!({}))]);

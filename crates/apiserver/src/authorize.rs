@@ -1,7 +1,7 @@
-//! Who may do what: `system:masters` everything, nodes what they and their pods need, everybody what roles grant him.
+//! Authorization. `system:masters` may do everything, nodes have the node authorizer, and roles decide for all other users.
 //!
-//! A decision is a function of a view, a user and what he asks. The controllers and the scheduler are parts of this program and
-//! in `system:masters`; their names are in what they write.
+//! A decision is a function of a view, a user and the request's attributes. The controllers and the scheduler are parts of this
+//! program and in `system:masters`; their writes carry their own names.
 
 mod escalation;
 mod impersonate;
@@ -24,12 +24,12 @@ pub use self::rule::{PolicyRule, uncovered};
 use crate::ServerOptions;
 use crate::request::method_word;
 
-/// The group that may do everything, whatever roles there are.
+/// The group that may do everything, regardless of roles.
 const MASTERS: &str = "system:masters";
-/// Paths that everybody may read even where no role says so: what starts a server asks them before there are roles.
+/// Paths that every client may read without a role. A supervisor probes them before the roles exist.
 const HEALTH: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
-/// What is asked of the authorizer.
+/// A question to the authorizer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Attributes<'a> {
     /// A verb on a resource.
@@ -43,7 +43,7 @@ pub(crate) enum Attributes<'a> {
     },
 }
 
-/// A verb on a resource; what is absent is empty.
+/// A verb on a resource; an absent attribute is empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ResourceAttributes<'a> {
     /// The verb.
@@ -73,7 +73,7 @@ impl ResourceAttributes<'_> {
 pub(crate) struct Decision {
     /// Whether it may be done.
     pub(crate) allowed: bool,
-    /// What allows it, or what could not be looked at; often empty.
+    /// The grant that allows the request, or an evaluation error; often empty.
     pub(crate) reason: String,
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Decision {
 #[derive(Debug, Default)]
 pub struct Authorizer(IndexCache);
 
-/// Who may do what in one view.
+/// The permissions in one view.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Access<'a> {
     authorizer: &'a Authorizer,
@@ -94,7 +94,7 @@ pub(crate) fn may_do_everything(user: &UserInfo) -> bool {
 }
 
 impl<'a> Access<'a> {
-    /// What holds in a view.
+    /// The permissions in this view.
     pub(crate) fn of(options: &'a ServerOptions, view: &'a View) -> Self {
         Self { authorizer: &options.authorizer, view }
     }
@@ -136,7 +136,7 @@ impl<'a> Access<'a> {
         Decision { allowed: false, reason: reasons.join("\n") }
     }
 
-    /// The 403 that tells what may not be done.
+    /// A 403 that names the forbidden action.
     pub(crate) fn check(self, user: &UserInfo, attributes: &Attributes<'_>) -> Result<(), Status> {
         let decision = self.decide(user, attributes);
         if !decision.allowed {
@@ -168,12 +168,11 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Whether a request may do what it does on a path that is no resource, and whom it comes from: for paths that the driver serves
-/// itself. Who acts as another user counts as that user.
+/// Authorizes a non-resource path that the driver serves itself. Returns the user, after impersonation.
 ///
 /// # Errors
 ///
-/// The 403 that says what the user may not do.
+/// A 403 that names the forbidden action.
 pub fn check_path(options: &ServerOptions, view: &View, request: &Request) -> Result<UserInfo, Status> {
     let access = Access::of(options, view);
     let user = effective_user(access, request)?;
@@ -181,7 +180,7 @@ pub fn check_path(options: &ServerOptions, view: &View, request: &Request) -> Re
     Ok(user)
 }
 
-/// Kubernetes' words for what a user may not do.
+/// Kubernetes' message for a forbidden action.
 fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Status {
     let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     match attributes {

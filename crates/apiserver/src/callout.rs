@@ -1,4 +1,4 @@
-//! Questions to the world in the middle of a request, and what becomes of their answers.
+//! Questions to the driver during a request, and the handling of their answers.
 //!
 //! The API server asks as plain data; the driver carries a question out, and a simulation answers it from a script.
 
@@ -13,7 +13,7 @@ use crate::request::negotiate::Encoding;
 use crate::review::user_info;
 use crate::service_account::{self, ISSUER};
 
-/// A question to the world, as plain data: signing and token reviews come here.
+/// A question to the driver, as plain data: signing and token reviews come here.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Callout {
@@ -28,24 +28,24 @@ pub enum Callout {
         /// The token.
         token: String,
     },
-    /// Ask all nodes that can be reached what they use. The answer is a list of [`NodeUsage`](crate::NodeUsage).
+    /// Ask all reachable nodes for their usage. The answer is a list of [`NodeUsage`](crate::NodeUsage).
     Usage,
     /// Call these webhooks in parallel. The machine is resumed with [`Resume::Answered`](crate::Resume::Answered).
     Webhooks(Vec<crate::WebhookCall>),
 }
 
-/// What a request waits for, and what it will answer.
+/// A request that waits for a callout, with its unfinished response.
 #[derive(Debug)]
 pub(crate) struct Asked {
-    /// The object that is answered, but for what the callout says.
+    /// The response object, without the callout's part.
     pub(crate) object: Value,
     /// How the answer is written.
     pub(crate) encoding: Encoding,
-    /// What is made of the callout's answer.
+    /// The use of the callout's answer.
     pub(crate) purpose: Purpose,
 }
 
-/// What is made of a callout's answer.
+/// The use of a callout's answer.
 #[derive(Debug)]
 pub(crate) enum Purpose {
     /// The token of a TokenRequest.

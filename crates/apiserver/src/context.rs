@@ -1,4 +1,4 @@
-//! What every verb is given, and what every verb gives back.
+//! The input and output of every verb.
 
 use std::sync::Arc;
 
@@ -28,13 +28,13 @@ pub(crate) type Annotations = Vec<(std::borrow::Cow<'static, str>, String)>;
 pub(crate) struct Context<'a> {
     /// The server's settings.
     pub(crate) options: &'a ServerOptions,
-    /// What is served.
+    /// The served resources.
     pub(crate) registry: &'a Registry,
     /// The request.
     pub(crate) request: &'a Request,
     /// The state.
     pub(crate) view: &'a View,
-    /// When nodes were last heard of.
+    /// The time of each node's last heartbeat.
     pub(crate) heartbeats: &'a Heartbeats,
     /// The time.
     pub(crate) now: Now,
@@ -42,13 +42,13 @@ pub(crate) struct Context<'a> {
     pub(crate) rng: &'a mut Rng,
     /// Texts for `Warning` headers.
     pub(crate) warnings: &'a mut Vec<String>,
-    /// What the audit log is told beyond the answer, by name.
+    /// The audit annotations, by name.
     pub(crate) annotations: &'a mut Annotations,
     /// The calls of webhooks.
     pub(crate) calls: &'a mut Calls,
     /// The resource.
     pub(crate) resource: &'a Resource,
-    /// What its kind adds.
+    /// The rules of its kind.
     pub(crate) strategy: &'a Arc<Rules>,
     /// Its definition, where it is a custom resource.
     pub(crate) custom: Option<&'a Custom>,
@@ -89,7 +89,7 @@ impl<'a> Context<'a> {
         Arc::clone(custom.as_ref().map_or(self.registry.schema(), |custom| &custom.version().schema))
     }
 
-    /// What a strategy is given.
+    /// The context for a strategy.
     pub(crate) fn for_strategy(&mut self) -> StrategyContext<'_> {
         StrategyContext {
             view: self.view,
@@ -102,7 +102,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Who writes answers about this resource.
+    /// The presenter of this resource's answers.
     pub(crate) fn presenter(&self) -> Presenter<'a> {
         Presenter {
             resource: self.resource,
@@ -148,7 +148,7 @@ pub(crate) enum Finish {
     Answer(Response),
 }
 
-/// A transaction and what follows it.
+/// A transaction, and the way to finish its request.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     /// The transaction.
@@ -161,7 +161,7 @@ pub(crate) struct Proposal {
     pub(crate) generated_name: bool,
 }
 
-/// What a verb comes to.
+/// The result of a verb.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// Answer.

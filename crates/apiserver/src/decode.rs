@@ -1,4 +1,4 @@
-//! Bodies as values: JSON, YAML or protobuf, checked against the schema table, with Kubernetes' words for what is wrong.
+//! Bodies as values: JSON, YAML or protobuf, checked against the schema table, with Kubernetes' error messages.
 
 use std::fmt::Write as _;
 
@@ -80,7 +80,7 @@ pub(crate) fn delete_options(context: &mut Context<'_>) -> Result<Option<Value>,
     result.map(|decoded| Some(decoded.value)).map_err(|error| unreadable(&options, &error))
 }
 
-/// A protobuf body of whatever kind it says, in full; none where it cannot be read.
+/// A protobuf body of its declared kind, in full; none where it cannot be read.
 pub(crate) fn any(registry: &Registry, body: &[u8]) -> Option<Value> {
     let envelope = Envelope::open(body).ok()?;
     let GroupVersion { group, version } = GroupVersion::parse(&envelope.type_meta.api_version)?;
@@ -166,7 +166,7 @@ pub(crate) fn unknown_format(accepted: &str) -> Status {
     Status::failure(415, Some(Reason::UnsupportedMediaType), message)
 }
 
-/// 400: a body that is not what its kind says.
+/// 400: a body that does not match its kind.
 fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
     let (kind, version) = (&gvk.kind, &gvk.group_version.version);
     Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {error}"))

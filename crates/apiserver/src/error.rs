@@ -1,4 +1,4 @@
-//! Every refusal as a `Status`: field errors in Kubernetes' words, and what the store refused.
+//! Every refusal as a `Status`: field errors in Kubernetes' words, and the store's refusals.
 
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::{Cause, GroupResource, ObjectKey, Reason, Resource, Status, StatusDetails};
@@ -48,7 +48,7 @@ pub(crate) fn uid_mismatch(key: &ObjectKey, asked: &str, have: &str) -> Status {
     } else {
         format!("{}/{}", resource.group, resource.resource)
     };
-    // Kubernetes' own kinds lie under their plural alone, whatever their group.
+    // Kubernetes' own kinds lie under their plural alone, in every group.
     let path = if is_builtin(resource) { resource.resource.to_string() } else { path };
     let scope = if key.namespace.is_empty() { String::new() } else { format!("{}/", key.namespace) };
     let why = format!(
@@ -94,12 +94,12 @@ pub(crate) fn expired(error: &coracle_store::Expired) -> Status {
     Status::failure(410, Some(Reason::Expired), error.to_string())
 }
 
-/// 404 or 501-like answers for what is not here: it says so.
+/// A `Status` that names an unsupported feature.
 pub(crate) fn not_here(what: &str) -> Status {
     Status::failure(501, None, format!("{what} is not supported by this server yet"))
 }
 
-/// What the store refused, once running the request again has not helped or cannot help.
+/// The `Status` for a refusal of the store, once running the request again has not helped or cannot help.
 pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) -> Status {
     let group_resource = &resource.published();
     match refused {

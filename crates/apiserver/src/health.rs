@@ -84,7 +84,7 @@ fn version(options: &ServerOptions) -> Value {
     })
 }
 
-/// The architecture in Go's words, which is what clients compare.
+/// The architecture in Go's spelling, which clients compare.
 fn arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,4 +1,4 @@
-//! The built-in kinds: for each, what it adds to the machinery that is the same for all.
+//! The rules that each built-in kind adds to the common machinery.
 //!
 //! A kind's file returns its [`Rules`], with a strategy where the kind computes;
 //! nothing here reads a request's path or answers one.

@@ -1,11 +1,11 @@
 //! REST semantics: a request is a machine over a `View` that ends in a response, a transaction, a watch or a tunnel.
 //!
-//! This crate opens no socket and waits for nothing: what needs the world is returned as plain data in [`Next`],
-//! and the driver resumes the machine with what came of it.
+//! This crate opens no socket and never waits. It returns its IO needs as plain data in [`Next`], and the driver
+//! resumes the machine with the result.
 //!
-//! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until it answers, watches or tunnels:
-//! a proposed transaction is settled by the store, and the machine goes on from a view that has it. A [`Watcher`] is polled with
-//! the current view whenever [`Watcher::last_change`] has moved, or the time it named has come.
+//! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until it answers, watches or tunnels.
+//! The store settles a proposed transaction, and the machine continues from a view that has it. A [`Watcher`] is polled with the
+//! current view whenever [`Watcher::last_change`] has moved, or the time it named has come.
 
 mod admission;
 pub mod aggregator;
@@ -42,7 +42,7 @@ mod verb;
 mod watcher;
 mod webhook;
 
-/// Kubernetes' roles: who decides by them, and what rules hold.
+/// Kubernetes' RBAC: the authorizer and its rules.
 pub mod rbac {
     pub use crate::authorize::{Authorizer, PolicyRule, check_path, node_rules, uncovered};
     pub use crate::route::check_request;

@@ -1,7 +1,7 @@
-//! A request as a machine: it runs a verb over a view, proposes what the verb came to, and answers when that is settled.
+//! A request as a machine: it runs a verb over a view, proposes the verb's transaction, and answers when that is settled.
 //!
-//! The verbs know nothing of conflicts: when a transaction is refused because the state has moved on, the whole request is run
-//! again from the new view, which either succeeds or finds the refusal itself.
+//! The verbs do not handle conflicts. After a conflict the machine runs the whole request again on the new view. That run
+//! succeeds or finds the real refusal.
 
 mod collection;
 
@@ -26,28 +26,28 @@ const RETRIES_MAX: u32 = 5;
 /// How often another generated name is tried.
 const NAME_RETRIES_MAX: u32 = 8;
 
-/// What a machine is resumed with.
+/// The input that resumes a machine.
 #[derive(Debug)]
 pub enum Resume {
     /// Nothing yet: the first call.
     Start,
-    /// What became of the transaction that [`Next::Propose`] gave; the view is one that has it.
+    /// The outcome of the transaction of [`Next::Propose`]. The view includes it.
     Settled(Result<Applied, Refused>),
     /// The proposal could not be settled (no leader, shutting down, time ran out): the answer to give.
     Unsettled(Status),
-    /// What became of each transaction of [`Next::ProposeAll`], in their order; the view is one that has them.
+    /// The outcomes of the transactions of [`Next::ProposeAll`], in order. The view includes them.
     SettledAll(Vec<Proposed>),
     /// The view has reached the revision of [`Next::WaitFor`].
     Reached,
     /// It did not reach it in time (three seconds).
     NotReached,
-    /// What came of a callout.
+    /// The result of a callout.
     Called(Result<serde_json::Value, Status>),
-    /// What came of each call of [`Callout::Webhooks`], in their order.
+    /// The result of each call of [`Callout::Webhooks`], in their order.
     Answered(Vec<WebhookOutcome>),
 }
 
-/// What became of one of several transactions.
+/// The outcome of one of several transactions.
 #[derive(Debug)]
 pub enum Proposed {
     /// It was applied, or refused.
@@ -56,7 +56,7 @@ pub enum Proposed {
     Unsettled(Status),
 }
 
-/// What to do next. The machine is over after `Respond`, `List`, `Watch` and `Tunnel`.
+/// The driver's next step. The machine is over after `Respond`, `List`, `Watch` and `Tunnel`.
 #[derive(Debug)]
 pub enum Next {
     /// Answer.
@@ -80,19 +80,19 @@ pub enum Next {
 /// Which part of a container's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Keep sending what comes.
+    /// Keep sending new output.
     pub follow: bool,
     /// The instance before the current one.
     pub previous: bool,
     /// Coracle's own `instance` parameter: `first` or `1` (latest ended) to `5`.
     pub instance: Option<String>,
-    /// Only what is newer, in seconds.
+    /// Only the lines of the last seconds.
     pub since_seconds: Option<i64>,
-    /// Only what is newer than a time.
+    /// Only the lines after this time.
     pub since_time: Option<coracle_base::Timestamp>,
-    /// At most so many lines from the end.
+    /// The most lines, counted from the end.
     pub tail_lines: Option<u64>,
-    /// At most so many bytes.
+    /// The most bytes.
     pub limit_bytes: Option<u64>,
     /// A time in front of each line.
     pub timestamps: bool,
@@ -145,7 +145,7 @@ pub enum TunnelSpec {
         pod: (String, String, coracle_api::Uid),
         /// The container.
         container: String,
-        /// What to run; `None`: the client is attached to what runs.
+        /// The command; `None`: the client attaches to the running program.
         command: Option<Vec<String>>,
         /// Which streams the client wants.
         streams: SessionStreams,
@@ -187,7 +187,7 @@ pub struct RequestMachine {
     /// How often it has been run again.
     retries: u32,
     warnings: Vec<String>,
-    /// A warning that the answer gets whatever comes of the request.
+    /// A warning for the response, regardless of the outcome.
     notice: Option<String>,
     annotations: Annotations,
     calls: Calls,
@@ -211,7 +211,7 @@ enum Stage {
     Over,
 }
 
-/// What a verb ran with when it called a webhook. It runs with the same again once the answer is there.
+/// The inputs of a verb that called a webhook. The verb runs with them again once the answer arrives.
 #[derive(Debug)]
 struct Replay {
     view: View,
@@ -221,7 +221,7 @@ struct Replay {
     collection: Option<Box<Collection>>,
 }
 
-/// What is needed when a transaction is settled.
+/// The state needed to answer once a transaction is settled.
 #[derive(Debug)]
 struct Pending {
     key: ObjectKey,
@@ -248,21 +248,21 @@ impl RequestMachine {
         }
     }
 
-    /// The answer carries this text in a `Warning` header, whatever comes of the request.
+    /// The answer carries this text in a `Warning` header, regardless of the outcome.
     #[must_use]
     pub fn with_warning(mut self, text: String) -> Self {
         self.notice = Some(text);
         self
     }
 
-    /// What the process knows of nodes' heartbeats: without it nodes have no Leases.
+    /// Supplies the nodes' heartbeats. Without them nodes have no Leases.
     #[must_use]
     pub fn with_heartbeats(mut self, heartbeats: Heartbeats) -> Self {
         self.heartbeats = heartbeats;
         self
     }
 
-    /// Goes on until the world is needed or the request is over.
+    /// Runs until the request needs the driver or is over.
     ///
     /// # Panics
     ///
@@ -296,7 +296,7 @@ impl RequestMachine {
         }
     }
 
-    /// What is checked once, before anything else.
+    /// The checks that run once, before the verb.
     fn admit(&mut self, view: &View) -> Result<(), Status> {
         self.request.user = effective_user(Access::of(&self.options, view), &self.request)?;
         if let coracle_api::Body::Bytes(bytes) = &self.request.body
@@ -405,7 +405,7 @@ impl RequestMachine {
 
     fn refused(&mut self, view: &View, now: Now, pending: Pending, refused: Refused) -> Next {
         let retries_max = if pending.generated_name { NAME_RETRIES_MAX } else { RETRIES_MAX };
-        // What somebody else took in between is seen in the new view, and refused there with what is wrong.
+        // If another writer took the value, the next run sees that and gives a precise refusal.
         if refused.moved_on() && self.retries < retries_max {
             self.retries += 1;
             return self.run(view, now, false);

@@ -1,4 +1,4 @@
-//! Who manages which field: every write is recorded in `metadata.managedFields`.
+//! Field ownership: every write is recorded in `metadata.managedFields`.
 
 use coracle_api::apply::{UpdateOptions, track_update};
 use serde_json::Value;
@@ -9,7 +9,7 @@ use crate::request::options::WriteOptions;
 /// How a write came about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// A create, update or patch: whoever changes a field manages it.
+    /// A create, update or patch: the writer owns the fields that it changes.
     Update,
     /// A server-side apply, which has worked out the managers itself.
     Apply,
@@ -17,7 +17,7 @@ pub(crate) enum Change {
 
 /// Records a write in the new object's `metadata.managedFields`.
 ///
-/// It is called when the object is defaulted and before admission changes it: what the server adds belongs to nobody.
+/// It runs after defaulting and before admission, so the fields that admission adds have no owner.
 pub(crate) fn track(
     context: &Context<'_>,
     value: &mut Value,

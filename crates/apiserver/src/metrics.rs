@@ -1,4 +1,4 @@
-//! `metrics.k8s.io`: what nodes and pods use. It is asked of the nodes when somebody wants to know, and nothing of it is stored.
+//! `metrics.k8s.io`: the usage of nodes and pods. The server asks the nodes on each request and stores nothing.
 //!
 //! <https://kubernetes.io/docs/tasks/debug/debug-cluster/resource-metrics-pipeline/>
 
@@ -26,7 +26,7 @@ pub(crate) const GROUP: &str = "metrics.k8s.io";
 const NODES: GroupResource = GroupResource::builtin("", "nodes");
 const PODS: GroupResource = GroupResource::builtin("", "pods");
 
-/// What was measured over a while.
+/// The usage over a time window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rates {
     /// Nanoseconds of processor time a second.
@@ -35,18 +35,18 @@ pub struct Rates {
     pub memory_bytes: u64,
 }
 
-/// What one container used.
+/// The usage of one container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerRates {
     /// Its pod.
     pub pod: Uid,
     /// Its name in the pod.
     pub name: String,
-    /// What it used.
+    /// The container's usage.
     pub rates: Rates,
 }
 
-/// What a node and its containers used.
+/// The usage of a node and its containers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeUsage {
     /// The node's name.
@@ -61,7 +61,7 @@ pub struct NodeUsage {
     pub containers: Vec<ContainerRates>,
 }
 
-/// What is made of the nodes' answers.
+/// The request that waits for the nodes' answers.
 #[derive(Debug)]
 pub(crate) struct Question {
     resource: Resource,
@@ -92,7 +92,7 @@ pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
 }
 
 impl Question {
-    /// The answer to the client, from what the nodes said: a list of [`NodeUsage`].
+    /// The answer to the client, from the nodes' reports: a list of [`NodeUsage`].
     pub(crate) fn answer(&self, said: Value, view: &View, now: Now) -> Response {
         let usages: Vec<NodeUsage> = match serde_json::from_value(said) {
             Ok(usages) => usages,
@@ -110,7 +110,7 @@ impl Question {
             (Some(_), _) => presenter.list(&ListMeta { revision: view.revision(), ..ListMeta::default() }, &objects),
             (None, Some(object)) => presenter.object(200, object),
             (None, None) => {
-                // As the metrics server names what it does not have.
+                // The metrics server uses these names in its 404.
                 let kind = if self.resource.namespaced { "podmetrics" } else { "nodemetrics" };
                 let name = match self.namespace.as_str() {
                     "" => self.name.clone(),
@@ -150,7 +150,7 @@ impl Question {
         objects
     }
 
-    /// What was measured of an object, if it is asked for.
+    /// The metrics of an object, if the request selects it.
     fn object(&self, of: &Object, usage: &NodeUsage, mut value: Value, view: &View) -> Option<Arc<Object>> {
         let (namespace, name) = (&*of.key().namespace, &*of.key().name);
         if (!self.namespace.is_empty() && namespace != self.namespace) || (!self.name.is_empty() && name != self.name) {

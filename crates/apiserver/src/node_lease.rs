@@ -1,8 +1,7 @@
-//! The Leases of nodes: `kube-node-lease` shows when each node was last heard of, though heartbeats are never stored.
+//! The Leases of nodes: `kube-node-lease` shows each node's last heartbeat, though heartbeats are never stored.
 //!
-//! They are made up for GET and LIST from what the process knows; a Lease that somebody stored under a node's name comes before.
-//! A watch tells only of stored ones: a node that is alive would otherwise be an event every ten seconds for ever. Writes to them
-//! find nothing there.
+//! GET and LIST derive them from the heartbeats in memory. A stored Lease with a node's name takes precedence. A watch reports
+//! only stored Leases, or each live node would cause an event every ten seconds. Writes do not see derived Leases.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -15,10 +14,10 @@ use serde_json::json;
 
 /// Where the Leases are.
 const NAMESPACE: &str = "kube-node-lease";
-/// What the kubelet writes, by default.
+/// The kubelet's default lease duration.
 const DURATION_SECONDS: i64 = 40;
 
-/// When each node was last heard of: shared by who hears of nodes and who answers requests.
+/// The time of each node's last heartbeat, shared between the receiver of heartbeats and the request handlers.
 #[derive(Clone, Debug, Default)]
 pub struct Heartbeats(Arc<RwLock<BTreeMap<String, Timestamp>>>);
 
@@ -31,7 +30,7 @@ impl Heartbeats {
         }
         let mut heard = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if heard.insert(node.to_owned(), now).is_none() {
-            // One is new, so others may be gone for good.
+            // A new node is an occasion to forget deleted ones.
             heard.retain(|node, _| exists(node));
         }
     }
@@ -64,7 +63,7 @@ impl Heartbeats {
         Some(Arc::new(Object::new(key.clone(), view.revision(), value, Attributes::new())))
     }
 
-    /// The Leases that nobody stored, of a resource and namespace (`None`: all), in key order.
+    /// The derived Leases of a resource and namespace (`None`: all), in key order.
     pub(crate) fn leases(&self, view: &View, resource: &GroupResource, namespace: Option<&str>) -> Vec<Arc<Object>> {
         if *resource != LEASES || namespace.is_some_and(|namespace| namespace != NAMESPACE) {
             return Vec::new();

@@ -27,8 +27,8 @@ impl Default for OpenApi {
 }
 
 impl OpenApi {
-    /// Documents with descriptions out of a text in the form of [`DescriptionTable`]: it is asked for once, and kept only
-    /// as far as the documents have it.
+    /// Documents with descriptions from a text in the form of [`DescriptionTable`]. The server reads the text once and
+    /// keeps only the documents.
     pub fn described_by(descriptions: fn() -> String) -> Self {
         Self { descriptions, documents: OnceLock::new() }
     }

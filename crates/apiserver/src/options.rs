@@ -1,4 +1,4 @@
-//! What a cluster's API server is told at start; the same on every member.
+//! The options of a cluster's API server, the same on every member.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct ServerOptions {
     pub max_body: usize,
     /// The bytes of one resource in one namespace from which the server refuses new objects. From twice as many it refuses growth.
     pub max_namespace_bytes: usize,
-    /// The cluster CA's certificate, PEM: what `kube-root-ca.crt` holds.
+    /// The cluster CA's certificate, PEM: the content of `kube-root-ca.crt`.
     pub ca_certificate: String,
     /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a CertificateSigningRequest.
     pub x509: Option<X509Parser>,
@@ -37,7 +37,7 @@ pub struct ServerOptions {
     pub token_keys: String,
     /// The address that clients reach the server by, as `host:port`, for discovery.
     pub advertise: String,
-    /// Who decides what users may do.
+    /// The authorizer of requests.
     pub authorizer: Arc<Authorizer>,
     /// The OpenAPI documents, and where their descriptions come from.
     pub openapi: Arc<OpenApi>,

@@ -1,4 +1,4 @@
-//! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace say what its pods may ask for.
+//! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace restrict its pods.
 //!
 //! Pods that violate the level `enforce` are refused. Violations of `audit` go into the audit log, and those of `warn` to the client,
 //! also for objects that have a pod template.
@@ -21,11 +21,11 @@ use crate::error;
 /// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or after a second; here the request
 /// holds its thread meanwhile, for some 20 microseconds a pod.
 const PODS_MAX: usize = 1000;
-/// Subresources of pods that do not change what a pod asks for.
+/// Subresources of pods that do not change a pod's privileges.
 const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
 
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
-/// What is said to be enforced on a pod whose namespace asks nothing of it, whatever version its labels name.
+/// The policy reported for a pod in an unrestricted namespace, for any version in its labels.
 const NOTHING_ENFORCED: &str = "privileged:latest";
 const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 const ERROR: &str = "pod-security.kubernetes.io/error";
@@ -103,7 +103,7 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let (policy, wrong) = of(object);
     let before = old.map(of);
-    // What was wrong before may stay so.
+    // Labels that were already invalid may stay unchanged.
     if !wrong.is_empty() && before.as_ref().is_none_or(|(_, before)| *before != wrong) {
         return Err(error::invalid(context.resource, name, wrong));
     }
@@ -116,8 +116,7 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
     Ok(())
 }
 
-/// What the pods of a namespace violate of its new level. Of the pods of one controller the first is looked at first, because they are
-/// much the same.
+/// The violations of a namespace's new level by its pods. One pod of each controller goes first, because its siblings are much the same.
 fn existing_pods(context: &Context<'_>, namespace: &str, bar: Bar) -> Vec<String> {
     let (mut first, mut others, mut controllers) = (Vec::new(), Vec::new(), BTreeSet::new());
     for pod in context.view.list(&resources::PODS, Some(namespace)) {
@@ -153,7 +152,7 @@ fn existing_pods(context: &Context<'_>, namespace: &str, bar: Bar) -> Vec<String
     warnings
 }
 
-/// What is wrong with some pods, behind the first of their names.
+/// The violations of some pods, after the first pod's name.
 fn line(reasons: &str, pods: &[&str]) -> String {
     let name = pods.iter().min().copied().unwrap_or_default();
     match pods.len() {

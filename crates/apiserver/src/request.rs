@@ -1,4 +1,4 @@
-//! What a request asks for: the path and the method read as Kubernetes' `RequestInfo`, and the query as typed options.
+//! Parses a request: the path and the method read as Kubernetes' `RequestInfo`, and the query as typed options.
 //!
 //! Nothing here looks at a view or at a body.
 
@@ -10,7 +10,7 @@ use coracle_api::{Method, Request};
 
 pub(crate) use path::ResourcePath;
 
-/// What is done to a resource: the verbs of discovery and of authorization.
+/// An operation on a resource: the verbs of discovery and of authorization.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     /// GET of one object.
@@ -48,7 +48,7 @@ impl Verb {
         })
     }
 
-    /// The word for it.
+    /// The verb's name.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Get => "get",

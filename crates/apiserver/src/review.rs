@@ -16,7 +16,7 @@ use crate::route::Run;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
 
-/// Answers a review; `None` when the path is none.
+/// Answers a review; `None` when the path names no review.
 pub(crate) fn answer(run: &mut Run<'_>, path: &ResourcePath, verb: Verb) -> Option<Result<Step, Status>> {
     if path.version != "v1" || !path.subresource.is_empty() {
         return None;
@@ -117,7 +117,7 @@ fn subject(spec: &Value) -> UserInfo {
     }
 }
 
-/// What is wrong with the spec of an access review; `own` asks for the client itself, and a local one has a namespace.
+/// Validates the spec of an access review; `own` asks for the client itself, and a local one has a namespace.
 fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     let (mut causes, path) = (Causes::new(), FieldPath::new("spec"));
     let (of_resource, of_path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
@@ -148,7 +148,7 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     causes.into_vec()
 }
 
-/// Whether the user may do what the spec describes.
+/// Whether the user may perform the action in the spec.
 fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
     let of = |at: &Value, name: &str| at[name].as_str().unwrap_or_default().to_owned();
     let decision = if spec["nonResourceAttributes"].is_object() {
@@ -187,7 +187,7 @@ fn selected_node(selector: &Value) -> &str {
     }
 }
 
-/// What the user may do in a namespace, as rules.
+/// The user's rules in a namespace.
 fn rules(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Result<Value, Status> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {

@@ -1,4 +1,4 @@
-//! From a request to who answers it: authorization, then the resource and its verb, or a path that is no resource.
+//! Routes a request: authorization, then the resource and its verb, or a path that is no resource.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::{
     verb,
 };
 
-/// What a run of a request may look at.
+/// The inputs of one run of a request.
 #[derive(Debug)]
 pub(crate) struct Run<'a> {
     pub(crate) options: &'a ServerOptions,
@@ -36,7 +36,7 @@ pub(crate) struct Run<'a> {
     pub(crate) waited: bool,
 }
 
-/// Where a request on a resource went: what its answer needs when its transaction is settled.
+/// The route of a resource request, kept to build its answer once its transaction is settled.
 #[derive(Clone, Debug)]
 pub(crate) struct Routed {
     registry: Registry,
@@ -54,7 +54,7 @@ impl Routed {
         custom.or_else(|| self.registry.by_path(group, version, resource)).expect("the path led to it before")
     }
 
-    /// Who writes its answer.
+    /// The presenter of its answer.
     pub(crate) fn presenter(&self, now: Now) -> Presenter<'_> {
         Presenter {
             resource: self.resource(),
@@ -92,7 +92,7 @@ impl Routed {
 ///
 /// # Errors
 ///
-/// What the request is answered with, whatever its body is.
+/// The refusal that the request gets regardless of its body.
 pub fn check_request(options: &ServerOptions, view: &View, request: &Request) -> Result<(), Status> {
     let access = Access::of(options, view);
     let user = effective_user(access, request)?;
@@ -187,7 +187,7 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     Ok((step, Some(routed)))
 }
 
-/// What authorization looks at, for `look`. A selector of one name asks for that object, as `watch` of one does.
+/// Calls `look` with the request's authorization attributes. A selector of one name asks for that object, as `watch` of one does.
 pub(crate) fn resource_attributes<T>(
     request: &Request,
     path: &ResourcePath,

@@ -1,7 +1,7 @@
-//! ServiceAccount tokens: what is claimed in them, and whose they are.
+//! ServiceAccount tokens: their claims and their users.
 //!
-//! Signing and checking signatures need a private key, which is the driver's: here are the claims alone, and what the state says
-//! of them (<https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/>).
+//! The driver has the private key, and signs and verifies. This module makes the claims and checks them against the state
+//! (<https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/>).
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 /// The issuer of tokens, and the audience of those that are for the API server.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// How long tokens stay valid after what they are bound to began to be deleted: it may still have work to finish.
+/// How long tokens stay valid after their bound object begins to terminate: it may still have work to finish.
 const LEEWAY: Duration = Duration::from_mins(1);
 
 /// The prefix of the names of ServiceAccounts as users.
 const USER_PREFIX: &str = "system:serviceaccount:";
 
-/// What a token is bound to beside its ServiceAccount: the kind's word in the claims, and the object.
+/// An object that a token is bound to besides its ServiceAccount, with the kind's name in the claims.
 pub(crate) type Bound<'a> = (&'static str, &'a Object);
 
-/// The claims of a token of an account for these audiences, valid for `seconds` from now; `id` tells it from any other. With
-/// `warn_after` its use after so many seconds is a sign of a client that does not read its token again.
+/// The claims of a token of an account for these audiences, valid for `seconds` from now; `id` tells it from any other. A
+/// use after `warn_after` seconds shows a client that does not reread its token.
 pub(crate) fn claims(
     account: &Object,
     bound: &[Bound<'_>],
@@ -58,12 +58,12 @@ fn reference(object: &Object) -> Value {
     json!({ "name": object.key().name, "uid": uid })
 }
 
-/// Whose token it is, as its claims say, and for which of `audiences` it is; the claims' signature is checked already.
+/// The token's user by its claims, and the matching `audiences`. The caller has verified the signature.
 ///
 /// # Errors
 ///
-/// When the token is not of this cluster or not for these audiences, its time is over or has not come, or its account, or
-/// what it is bound to, is gone: why, for the log. A client is told no more than that it is unknown.
+/// When the token has the wrong issuer or audience, is outside its validity, or has lost its account or bound object. The
+/// reason is for the log. A client only learns that the token is unknown.
 pub fn user_of(
     claims: &Value,
     view: &View,

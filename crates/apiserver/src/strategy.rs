@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::ServerOptions;
 use crate::rules::Row;
 
-/// What a strategy may look at.
+/// The inputs of a strategy.
 #[derive(Debug)]
 pub struct StrategyContext<'a> {
     /// The state.
@@ -33,18 +33,18 @@ pub struct StrategyContext<'a> {
 
 /// The code of a kind. Values are whole objects with `kind` and `apiVersion`, in the storage version.
 pub trait Strategy: fmt::Debug + Send + Sync {
-    /// Fills in what the user left out, on every write; it must be idempotent.
+    /// Fills in omitted fields, on every write; it must be idempotent.
     fn default(&self, object: &mut Value) {
         let _ = object;
     }
 
-    /// Makes a new object ready: drops what only the server sets, sets initial status and fields that admission sets.
+    /// Prepares a new object: drops server-owned fields, and sets the initial status and the fields of admission.
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         let _ = (context, object);
         Ok(())
     }
 
-    /// Makes an update ready: puts back what this (sub)resource may not change.
+    /// Prepares an update: restores the fields that this (sub)resource may not change.
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         let _ = (context, object, old);
         Ok(())
@@ -56,20 +56,20 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Ok(())
     }
 
-    /// What is wrong with a new object (without `old`) or with an update, in Kubernetes' words and order; its metadata is checked
-    /// before, for every kind alike ([`crate::validation::meta`]).
+    /// Validates a new object (without `old`) or an update, in Kubernetes' words and order. [`crate::validation::meta`] has
+    /// already checked the metadata.
     fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
         let _ = (object, old, subresource);
         Vec::new()
     }
 
-    /// What is odd about an object that is right, and most likely not meant: texts for `Warning` headers.
+    /// Texts for `Warning` headers about valid but probably unintended fields.
     fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
         let _ = (object, old, subresource);
         Vec::new()
     }
 
-    /// What is settled when the write is applied; `write` is the index of the object's `Put`.
+    /// The settlements of the write; `write` is the index of the object's `Put`.
     fn settlements(
         &self,
         context: &mut StrategyContext<'_>,

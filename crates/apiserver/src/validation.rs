@@ -1,4 +1,4 @@
-//! Validation in Kubernetes' words and order: what is the same for every kind, and the parts that several kinds share.
+//! Validation in Kubernetes' words and order: the checks for every kind, and the parts that several kinds share.
 //!
 //! A check looks at JSON values that are typed already (strict decoding has seen them); a field of a wrong type counts as absent.
 //! Nothing here looks at the state: checks that need it belong to admission.

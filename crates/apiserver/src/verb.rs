@@ -1,4 +1,4 @@
-//! The verbs: what each does with a resource, from its options to a step.
+//! The verbs. Each turns a request and its options into a step.
 //!
 //! A verb looks at the view it is given and proposes; it is run again from a later view when its transaction is refused.
 

@@ -39,11 +39,11 @@ const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 pub(crate) enum Begin {
     /// With the objects that are there.
     WithCurrent,
-    /// With what changes after a revision.
+    /// With the changes after a revision.
     After(Revision),
 }
 
-/// What a poll gives.
+/// The result of a poll.
 #[derive(Debug)]
 pub struct WatchPoll {
     /// Frames to send, in order; each is one line of JSON.
@@ -63,9 +63,9 @@ pub struct Watcher {
     encoding: Encoding,
     namespace: Option<String>,
     options: ListOptions,
-    /// Everything up to here has been told, once `initial` is.
+    /// The client has every change up to this revision, once `initial` is sent.
     position: Revision,
-    /// The objects that were there at the start and are not told yet; `None` once all are.
+    /// The initial objects still to send; `None` once all are sent.
     initial: Option<VecDeque<Arc<Object>>>,
     deadline: Instant,
     next_bookmark: Instant,
@@ -132,7 +132,7 @@ impl Watcher {
         self.encoding.content_type()
     }
 
-    /// Tells what is new in a view.
+    /// Returns the frames for a view's new changes.
     pub fn poll(&mut self, view: &View, now: Now) -> WatchPoll {
         let mut told = Told::default();
         let mut converts = false;
@@ -143,7 +143,7 @@ impl Watcher {
         } else {
             self.tell_initial(now, &mut told);
             if told.is_full() {
-                // There may be changes behind what was there at the start.
+                // Changes may follow the initial objects.
                 told.full = true;
             } else {
                 self.tell_changes(view, now, &mut told);
@@ -239,12 +239,12 @@ impl Watcher {
     }
 }
 
-/// What one poll has told so far.
+/// The output of one poll so far.
 #[derive(Debug, Default)]
 struct Told {
     frames: Vec<Bytes>,
     bytes: usize,
-    /// There is more to tell than this poll may.
+    /// More events wait than this poll may return.
     full: bool,
     closed: bool,
 }

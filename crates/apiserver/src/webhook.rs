@@ -63,7 +63,7 @@ impl WebhookCall {
     }
 }
 
-/// What came of one call.
+/// The result of one call.
 #[derive(Debug)]
 pub(crate) struct Reply {
     /// The uid that the review was sent with.
@@ -148,7 +148,7 @@ impl Calls {
     }
 }
 
-/// The JSON of an answer, or what Kubernetes' client says about it.
+/// The JSON of an answer, or the error in the words of Kubernetes' client.
 fn read(status: u16, body: &[u8]) -> Result<Value, String> {
     let value = serde_json::from_slice::<Value>(body);
     if (200..=206).contains(&status) {

@@ -1,4 +1,4 @@
-//! What admission is asked about, and how a webhook or policy sees it in the version that its rule names.
+//! The attributes of a request under admission, in the version that a webhook's or policy's rule names.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use crate::decode;
 use crate::request::options::DeleteOptions;
 use crate::review::user_info;
 
-/// What a request does. A patch is an update, or a creation where it makes the object.
+/// A request's operation. A patch is an update, or a creation where it makes the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Create,
@@ -23,7 +23,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// The word of rules and reviews.
+    /// The operation's name in rules and reviews.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Create => "CREATE",

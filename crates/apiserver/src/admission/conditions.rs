@@ -64,7 +64,7 @@ impl Conditions {
     ///
     /// # Errors
     ///
-    /// The errors of the expressions as one text. The failure policy says what follows.
+    /// The errors of the expressions as one text. The failure policy decides their effect.
     pub(crate) fn hold(&self, variables: &Admission<'_>) -> Result<bool, String> {
         self.hold_within(variables, &mut { MATCH_CONDITIONS_BUDGET })
     }

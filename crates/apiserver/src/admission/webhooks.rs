@@ -1,4 +1,4 @@
-//! Admission webhooks: which ones a request calls, and what their verdicts do to it.
+//! Admission webhooks: which ones a request calls, and the effects of their verdicts.
 //!
 //! Mutating webhooks run one after the other, ordered by the name of their configuration. Validating webhooks run in parallel.
 

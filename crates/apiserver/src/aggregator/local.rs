@@ -63,7 +63,7 @@ pub(crate) fn entries(context: &Context<'_>) -> Vec<Arc<Object>> {
     if context.resource.group_resource != API_SERVICES {
         return Vec::new();
     }
-    // They are as old as the cluster.
+    // Local APIServices are as old as the cluster.
     let Some(origin) = context.view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else { return Vec::new() };
     let created = origin.metadata().creation_timestamp.unwrap_or_default();
     let versions: BTreeSet<_> = context.registry.resources().map(|resource| &resource.gvk.group_version).collect();

@@ -37,7 +37,7 @@ impl Listing {
         &self.head
     }
 
-    /// The whole answer, as it is without an end to send it to.
+    /// The whole answer at once, for a caller without a connection.
     pub fn into_response(mut self) -> Response {
         let body = self.by_ref().collect();
         Response { body, ..self.head }

@@ -1,4 +1,4 @@
-//! `meta.k8s.io/v1` Table: what `kubectl get` prints.
+//! `meta.k8s.io/v1` Table: the format that `kubectl get` prints.
 
 use coracle_api::Object;
 use serde_json::Value;

@@ -13,7 +13,7 @@ use crate::request::path::{ResourcePath, Target};
 pub enum Level {
     /// Nothing.
     None,
-    /// Who, when, what and how it ended, without bodies.
+    /// The user, time, verb, object and result, without bodies.
     Metadata,
     /// The request's body too.
     Request,
@@ -24,11 +24,11 @@ pub enum Level {
 /// How far a request has come.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 pub enum Stage {
-    /// It is here, and nothing was done yet.
+    /// The request has arrived and is not handled yet.
     RequestReceived,
     /// The head of the answer goes out; of watches and tunnels only.
     ResponseStarted,
-    /// Nothing more goes out.
+    /// The response is complete.
     ResponseComplete,
     /// A defect ended it.
     Panic,
@@ -103,7 +103,7 @@ struct GroupResources {
     resource_names: Vec<String>,
 }
 
-/// What a policy wants of one request.
+/// A policy's decision for one request.
 #[derive(Debug)]
 pub(super) struct Recorded {
     pub(super) level: Level,
@@ -112,7 +112,7 @@ pub(super) struct Recorded {
 }
 
 impl Policy {
-    /// Metadata of every request: what holds where there is no policy.
+    /// The default policy: the metadata of every request.
     pub fn metadata() -> Self {
         let everything = Rule {
             level: Level::Metadata,
@@ -139,7 +139,7 @@ impl Policy {
     ///
     /// # Errors
     ///
-    /// What is wrong with it, in a line.
+    /// One line that names the policy's defect.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let value = yaml::parse(text).map_err(|error| error.to_string())?;
         let policy: Self = serde_json::from_value(value).map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Events as kube-apiserver writes them, and what a policy wants of which request.
+//! Events as kube-apiserver writes them, and the decisions of policies.
 
 use coracle_api::Method;
 use coracle_store::{Store, StoreOptions};

@@ -1,4 +1,4 @@
-//! Nobody gives others more than he has: who writes a role must hold its rules, who writes a binding those of its role.
+//! Prevents privilege escalation. The writer of a role must hold its rules, and the writer of a binding those of its role.
 //!
 //! The verbs `escalate` on the role and `bind` on the role that is bound lift that. Source: Kubernetes' policy-based storage of
 //! roles and bindings.
@@ -84,7 +84,7 @@ pub(crate) fn check_binding(
         .map_err(|why| Status::forbidden(resource, name, why))
 }
 
-/// Whether the user holds these rules himself; the error is what Kubernetes says.
+/// Checks that the user holds these rules. The error has Kubernetes' message.
 fn check_held(context: &StrategyContext<'_>, namespace: &str, rules: &[PolicyRule]) -> Result<(), String> {
     let user = &context.request.user;
     let (held, errors) = Access::of(context.options, context.view).rules_for(user, namespace);
@@ -109,7 +109,7 @@ fn check_held(context: &StrategyContext<'_>, namespace: &str, rules: &[PolicyRul
     ))
 }
 
-/// Whether an update changes only what garbage collection needs: finalizers and owner references.
+/// Whether an update changes only the fields that garbage collection needs: finalizers and owner references.
 fn same_but_for_collection(new: &Value, old: &Value) -> bool {
     let without = |object: &Value| {
         let mut object = object.clone();

@@ -1,4 +1,4 @@
-//! Acting as somebody else: the headers `Impersonate-User`, `-Group`, `-Uid` and `-Extra-*`, and who may send them.
+//! Impersonation: the headers `Impersonate-User`, `-Group`, `-Uid` and `-Extra-*`, and their authorization.
 //!
 //! Source: the impersonation filter of `k8s.io/apiserver`.
 
@@ -71,7 +71,7 @@ fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
     Err(Status::internal(format!("requested [{}] without impersonating a user", others.join(" "))))
 }
 
-/// The key of an extra value: what may not stand in a header's name is percent-encoded; what is encoded wrongly stays as it is.
+/// Percent-decodes the key of an extra value. An invalid escape stays unchanged.
 fn unescaped(key: &str) -> String {
     let mut bytes = Vec::with_capacity(key.len());
     let mut rest = key.as_bytes();
@@ -89,7 +89,7 @@ fn unescaped(key: &str) -> String {
     String::from_utf8(bytes).unwrap_or_else(|_| key.to_owned())
 }
 
-/// The groups that a user is in by being who he is.
+/// Adds the groups that a user's name implies.
 fn with_own_groups(mut user: UserInfo) -> UserInfo {
     if user.groups.is_empty()
         && let Some((namespace, _)) = account(&user.name)

@@ -1,4 +1,4 @@
-//! Who is granted what: the roles and bindings of a view, by subject.
+//! The roles and bindings of a view, indexed by subject.
 //!
 //! The index is made anew when a role or a binding has changed; between changes a request looks its user and groups up in it.
 
@@ -12,14 +12,14 @@ use serde_json::Value;
 
 use super::rule::PolicyRule;
 
-/// What a binding is made of.
+/// The fields to read of a binding.
 const BINDING: Fields = Fields::Only(&[("roleRef", Fields::All), ("subjects", Fields::All)]);
-/// What a role is made of.
+/// The fields to read of a role.
 const ROLE: Fields = Fields::Only(&[("rules", Fields::All)]);
 /// The bytes of a role's or binding's name that a grant repeats. Kubernetes does not bound these names.
 const NAME_SHOWN_MAX: usize = 253;
 
-/// What one binding gives one of its subjects.
+/// The rules that one binding gives one subject.
 #[derive(Debug)]
 pub(super) struct Grant {
     /// Where: one namespace, or everywhere and the cluster itself.
@@ -93,7 +93,7 @@ impl Index {
         }
     }
 
-    /// What a user is granted for a namespace, or for the cluster where it is empty: what holds everywhere comes first.
+    /// A user's grants in a namespace, or in the cluster if it is empty. Cluster-wide grants come first.
     pub(super) fn grants<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
         let own = move || {
             let groups = user.groups.iter().filter_map(|group| self.groups.get(group)).flatten();

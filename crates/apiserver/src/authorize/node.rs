@@ -1,6 +1,6 @@
-//! What a node may do: report about itself and its pods, and read what its pods refer to.
+//! The node authorizer. A node may report about itself and its pods, and read the objects that its pods reference.
 //!
-//! Sources: Kubernetes' node authorizer, and its admission plugin `NodeRestriction` for what the node's own objects are.
+//! Sources: Kubernetes' node authorizer, and its admission plugin `NodeRestriction` for the node's own objects.
 
 use std::sync::LazyLock;
 
@@ -69,7 +69,7 @@ pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Re
     }
 }
 
-/// What a node may do to some objects only, although it may use the verb: its own Node and its own pods.
+/// Restricts a permitted verb to the node's own Node and pods.
 pub(super) fn restrict(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), Status> {
     let refuse = |why: String| Err(Status::forbidden(&asked.group_resource(), asked.name, why));
     match (asked.group, asked.resource, asked.verb) {
@@ -77,7 +77,7 @@ pub(super) fn restrict(view: &View, node: &str, asked: &ResourceAttributes<'_>) 
             refuse(format!("node {node:?} is not allowed to modify node {:?}", asked.name))
         }
         ("", "pods", "update" | "patch" | "delete" | "create") => {
-            // What is not there is answered as such.
+            // A missing pod passes, so that the verb answers 404.
             let key = ObjectKey::new(PODS, asked.namespace, asked.name);
             match view.object(&key) {
                 Some(pod) if pod.attribute("spec.nodeName") != node => refuse(match (asked.subresource, asked.verb) {

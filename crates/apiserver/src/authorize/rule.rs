@@ -1,4 +1,4 @@
-//! Rules of roles: what one allows, and whether some rules hold others.
+//! Rules of roles: matching a request, and whether some rules cover others.
 //!
 //! Sources: `RuleAllows` of Kubernetes' RBAC authorizer, and `Covers`, `CompactRules` and `CompactString` of its rule validation.
 
@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use super::{Attributes, ResourceAttributes};
 
-/// What stands for everything in a list of verbs, groups, resources or paths.
+/// The wildcard in a list of verbs, groups, resources or paths.
 const ALL: &str = "*";
 
-/// One rule of a Role or ClusterRole: what may be done to which resources, or to which paths.
+/// One rule of a Role or ClusterRole: the verbs allowed on some resources or paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyRule {
     /// `get`, `list`, ...; `*` for all.
@@ -131,7 +131,7 @@ impl PolicyRule {
     }
 }
 
-/// `{APIGroups:[""], Resources:["pods"], Verbs:["get"]}`: what a refusal prints.
+/// `{APIGroups:[""], Resources:["pods"], Verbs:["get"]}`: the form in a refusal.
 impl fmt::Display for PolicyRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lead = "{";
@@ -163,7 +163,7 @@ pub fn uncovered(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> 
     parts.filter(|part| !held.iter().any(|rule| rule.covers(part))).collect()
 }
 
-/// The same rules in fewer: the verbs of one resource come together.
+/// Merges the rules of each resource by joining their verbs.
 pub(super) fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
     let mut compacted = Vec::new();
     let mut simple: BTreeMap<(String, String, Vec<String>), PolicyRule> = BTreeMap::new();

@@ -56,7 +56,7 @@ impl Strategy for ConfigMapStrategy {
     }
 }
 
-/// Nothing of what is marked immutable may change, nor the mark be taken away.
+/// Refuses changes to the fields of an immutable object, and the removal of the mark.
 pub(crate) fn check_immutable(object: &Value, old: &Value, fields: &[&str], causes: &mut Causes) {
     if old["immutable"] != true {
         return;

@@ -1,4 +1,4 @@
-//! ControllerRevisions: what a controller keeps of an earlier template.
+//! ControllerRevisions: a controller's record of an earlier template.
 
 use coracle_api::{GroupVersion, Metadata};
 use coracle_base::Now;

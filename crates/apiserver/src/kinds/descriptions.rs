@@ -1,4 +1,4 @@
-//! The descriptions of table columns: what the published API documents say about the fields that the columns show.
+//! The descriptions of table columns: the published API documentation of their fields.
 //!
 //! They go over the wire as they are, so they are not to be reworded.
 

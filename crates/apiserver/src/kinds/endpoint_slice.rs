@@ -50,7 +50,7 @@ pub(super) fn rules() -> Rules {
 
 impl Strategy for EndpointSliceStrategy {
     fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        // What is left of an earlier version.
+        // Drops a leftover field of an earlier API version.
         for endpoint in items_mut(object, "endpoints") {
             set(endpoint, "deprecatedTopology", Value::Null);
         }

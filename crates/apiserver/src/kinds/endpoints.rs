@@ -31,7 +31,7 @@ pub(super) fn rules() -> Rules {
 impl Strategy for EndpointsStrategy {
     fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
-        // What was accepted once is not judged again.
+        // Unchanged subsets are not validated again.
         if old.is_none_or(|old| old["subsets"] != object["subsets"]) {
             for (index, subset) in items(object, "subsets").iter().enumerate() {
                 check_subset(subset, &FieldPath::new("subsets").index(index), &mut causes);

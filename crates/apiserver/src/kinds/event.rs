@@ -15,9 +15,9 @@ use crate::validation::name::{NameRule, dns_subdomain, qualified_name};
 /// The strategy of Events; both are stored in the form of the core group.
 #[derive(Debug)]
 pub(crate) enum EventStrategy {
-    /// Of the core group, where old clients write what they like.
+    /// Of the core group, where old clients may write unchecked fields.
     Core,
-    /// Of `events.k8s.io`, which has rules.
+    /// An Event of `events.k8s.io`, which has rules.
     Events,
 }
 
@@ -138,7 +138,7 @@ impl Strategy for EventStrategy {
     }
 }
 
-/// Events with an `eventTime` say who reports what.
+/// Events with an `eventTime` must name their reporter and action.
 fn check_new_style(object: &Value, causes: &mut Causes) {
     let reporter = text(object, "reportingComponent");
     let path = FieldPath::new("reportingController");
@@ -181,7 +181,7 @@ fn check_created(object: &Value, causes: &mut Causes) {
     }
 }
 
-/// Of an Event of `events.k8s.io` only the series changes.
+/// Only the series of an `events.k8s.io` Event may change.
 fn check_changed(object: &Value, old: &Value, causes: &mut Causes) {
     const REFERENCE: &str = "core.v1.ObjectReference";
     if !same(&object["series"], &old["series"]) {

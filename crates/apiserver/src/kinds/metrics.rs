@@ -1,4 +1,4 @@
-//! NodeMetrics and PodMetrics: their Tables. Nobody writes them, and nobody stores them.
+//! NodeMetrics and PodMetrics: their Tables. These kinds are neither written nor stored.
 
 use coracle_api::Quantity;
 use coracle_base::Now;

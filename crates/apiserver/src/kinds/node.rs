@@ -107,7 +107,7 @@ impl Strategy for NodeStrategy {
         }
         restore(object, old, "status");
         let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
-        // Who replaces a node need not know the range that it was given.
+        // A client that replaces a node need not know its assigned range.
         if text(spec, "podCIDR").is_empty() && items(spec, "podCIDRs").is_empty() {
             for field in ["podCIDR", "podCIDRs"] {
                 restore(spec, &old["spec"], field);
@@ -223,7 +223,7 @@ fn roles(object: &Value) -> String {
     table::or(&roles.join(","), "<none>").to_owned()
 }
 
-/// `podCIDR` is an old name of the first of `podCIDRs`: where they differ, the old name says what is meant.
+/// `podCIDR` is an old name of the first of `podCIDRs`: where they differ, the old name wins.
 fn mirror_pod_ranges(spec: &mut Value) {
     let first = items(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default().to_owned();
     let range = text(spec, "podCIDR").to_owned();

@@ -114,7 +114,7 @@ fn check_json(object: &Value, key: &str, path: &FieldPath, causes: &mut Causes) 
     }
 }
 
-/// What is wrong with the certificate and the key of a TLS Secret, as far as their PEM blocks show it.
+/// A defect of the certificate and the key of a TLS Secret, as far as their PEM blocks show it.
 fn tls_warning(object: &Value) -> Option<String> {
     let types = |key: &str| {
         let bytes = BASE64_STANDARD.decode(text(&object["data"], key)).unwrap_or_default();

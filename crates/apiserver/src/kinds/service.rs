@@ -153,7 +153,7 @@ fn is_headless(spec: &Value) -> bool {
     items(spec, "clusterIPs").len() == 1 && spec["clusterIPs"][0] == "None"
 }
 
-/// Who replaces a Service need not know the addresses and ports that it was given.
+/// A client that replaces a Service need not know its assigned addresses and ports.
 fn carry_over(spec: &mut Value, old: &Value) {
     if needs_cluster_ip(old) && needs_cluster_ip(spec) {
         if text(spec, "clusterIP").is_empty() {
@@ -186,7 +186,7 @@ fn carry_over(spec: &mut Value, old: &Value) {
     }
 }
 
-/// Who changes one of `clusterIP` and `clusterIPs` means both.
+/// A change of either `clusterIP` or `clusterIPs` applies to both.
 fn normalize_cluster_ips(spec: &mut Value, old: &Value) {
     let same_one = same(&spec["clusterIP"], &old["clusterIP"]);
     let same_list = same(&spec["clusterIPs"], &old["clusterIPs"]);
@@ -198,7 +198,7 @@ fn normalize_cluster_ips(spec: &mut Value, old: &Value) {
     }
 }
 
-/// Drops what the old type needed and the new one does not, unless the same change touches it.
+/// Drops the fields that only the old type needs, unless the same update changes them.
 fn drop_what_no_longer_applies(spec: &mut Value, old: &Value) {
     let drop_unchanged = |spec: &mut Value, fields: &[&str]| {
         if fields.iter().all(|field| same(&spec[*field], &old[*field])) {

@@ -88,7 +88,7 @@ pub(crate) fn number(value: &Value) -> Value {
     value.as_i64().unwrap_or(0).into()
 }
 
-/// A text, or what stands for none.
+/// A text, or the placeholder if it is empty.
 pub(crate) fn or<'a>(text: &'a str, none: &'a str) -> &'a str {
     if text.is_empty() { none } else { text }
 }

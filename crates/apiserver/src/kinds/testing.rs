@@ -1,4 +1,4 @@
-//! Shared by the tests of the kinds: a small world, and what checks and rows say.
+//! Shared by the tests of the kinds: a small world, and the output of checks and rows.
 
 use coracle_api::{Attributes, Cause, GroupResource, Method, Object, ObjectKey, Request, Status, UserInfo};
 use coracle_base::{Now, Rng, Timestamp};
@@ -35,7 +35,7 @@ impl World {
         self.with_settled(resource, object, Vec::new())
     }
 
-    /// Puts an object into the state with what it is given there.
+    /// Stores an object with its settlements.
     #[track_caller]
     pub(crate) fn with_settled(
         mut self,
@@ -91,7 +91,7 @@ impl World {
         self.context("", |context| rules.validate_delete(context, object))
     }
 
-    /// What is settled for a write.
+    /// The settlements of a write.
     pub(crate) fn settlements(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<Settlement> {
         self.context("", |context| rules.settlements(context, object, old, 0))
     }

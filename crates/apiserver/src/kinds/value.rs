@@ -24,7 +24,7 @@ pub(crate) fn entries<'a>(value: &'a Value, field: &str) -> impl Iterator<Item =
     value[field].as_object().into_iter().flatten()
 }
 
-/// An object field, made empty where it is absent or null. What is no object at all is left alone.
+/// An object field, made empty where it is absent or null. A value that is not an object stays unchanged.
 pub(crate) fn object_mut<'a>(value: &'a mut Value, field: &str) -> Option<&'a mut Value> {
     let slot = value.as_object_mut()?.entry(field).or_insert(Value::Null);
     if slot.is_null() {
@@ -72,7 +72,7 @@ pub(crate) fn set(value: &mut Value, field: &str, to: impl Into<Value>) {
     }
 }
 
-/// Puts a field back to what it was: its old value, or absent.
+/// Restores a field's old value, or its absence.
 pub(crate) fn restore(value: &mut Value, old: &Value, field: &str) {
     set(value, field, old.get(field).cloned().unwrap_or_default());
 }

@@ -1,6 +1,6 @@
 //! A DELETE of a collection on its way: many small transactions, a round of them under way at one time.
 //!
-//! It knows no view between rounds: each round is worked out on the newest one, and what was written meanwhile is tried again.
+//! It keeps no view between rounds. Each round uses the newest view and retries the objects that changed meanwhile.
 
 use std::collections::VecDeque;
 
@@ -11,8 +11,7 @@ use super::{Proposed, RETRIES_MAX};
 use crate::error;
 use crate::route::{self, Routed, Run};
 
-/// How many of a collection's deletions are proposed at one time: enough for one entry of the log, and few enough that other
-/// requests on the same thread do not wait for long.
+/// The most deletions of a collection in one round. They fill one log entry without delaying other requests on the thread.
 const ROUND_MAX: usize = 512;
 
 /// An object that is to be deleted.
@@ -23,7 +22,7 @@ struct Doomed {
     retries: u32,
 }
 
-/// What is still to be deleted, and the answer that follows.
+/// The remaining objects to delete, and the final response.
 #[derive(Debug)]
 pub(super) struct Collection {
     routed: Routed,
@@ -58,7 +57,7 @@ impl Collection {
                 }
                 Ok(None) => {}
                 Err(status) if transactions.is_empty() => return Err(status),
-                // Those before it go first: it is refused again when its turn comes.
+                // The earlier objects go first. This one is refused again in its turn.
                 Err(_) => {
                     self.left.push_front(doomed);
                     break;
@@ -68,7 +67,7 @@ impl Collection {
         Ok(transactions)
     }
 
-    /// Takes note of what became of a round.
+    /// Records the outcomes of a round.
     pub(super) fn settled(&mut self, outcomes: Vec<Proposed>) -> Result<(), Status> {
         let proposed = std::mem::take(&mut self.proposed);
         assert_eq!(proposed.len(), outcomes.len(), "each transaction has one outcome");

@@ -1,4 +1,4 @@
-//! What the levels `baseline` and `restricted` forbid, version by version.
+//! The checks of the levels `baseline` and `restricted`, version by version.
 //!
 //! `CHECKS` says for each check of which level it is and since which version it holds. A restricted check may take the place of a
 //! baseline one.
@@ -16,7 +16,7 @@ pub(super) struct Pod<'a> {
     spec: &'a Value,
 }
 
-/// What a pod violates: a reason, and what exactly.
+/// A pod's violation: a reason and its details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Violation {
     reason: &'static str,
@@ -65,7 +65,7 @@ const CHECKS: [Check; 19] = [
     restricted(19, restricted_seccomp),
 ];
 
-/// What a pod violates of a level.
+/// A pod's violations of a level.
 pub(super) fn violations(bar: Bar, pod: &Pod<'_>) -> Vec<Violation> {
     let holds = |since: Since| Version::Minor(since) <= bar.version;
     let applies = |check: &&Check| {
@@ -80,7 +80,7 @@ pub(super) fn reasons(violations: &[Violation]) -> String {
     violations.iter().map(|violation| violation.reason).collect::<Vec<_>>().join(", ")
 }
 
-/// The reasons with what exactly is forbidden.
+/// The reasons with their details.
 pub(super) fn details(violations: &[Violation]) -> String {
     let text = |violation: &Violation| format!("{} ({})", violation.reason, violation.detail);
     violations.iter().map(text).collect::<Vec<_>>().join(", ")

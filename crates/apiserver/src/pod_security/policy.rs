@@ -1,4 +1,4 @@
-//! What the labels of a namespace say: a level and a version for each of three modes.
+//! The policy in a namespace's labels: a level and a version for each of three modes.
 
 use std::fmt;
 
@@ -23,21 +23,21 @@ pub(super) enum Version {
     Latest,
 }
 
-/// What a mode holds pods to.
+/// The level and version of one mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bar {
     pub(super) level: Level,
     pub(super) version: Version,
 }
 
-/// What a namespace wants of its pods.
+/// A namespace's policy for its pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     /// Pods are refused.
     pub(super) enforce: Bar,
-    /// The audit log is told.
+    /// Violations go to the audit log.
     pub(super) audit: Bar,
-    /// The client is told.
+    /// Violations go to the client as warnings.
     pub(super) warn: Bar,
 }
 
@@ -66,7 +66,7 @@ impl Version {
 }
 
 impl Policy {
-    /// Reads labels. What cannot be read counts as the strictest level to enforce, and as none to audit or to warn about.
+    /// Reads labels. An invalid label counts as the strictest level to enforce, and as none to audit or to warn about.
     pub(super) fn of<'a>(label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<Cause>) {
         let mut causes = Causes::new();
         let labels = FieldPath::new("metadata").child("labels");
@@ -96,7 +96,7 @@ impl Policy {
             version: versions[mode].unwrap_or(Version::Latest),
         };
         let (enforce, audit, mut warn) = (bar(0), bar(1), bar(2));
-        // Who enforces a level wants to hear of templates that violate it.
+        // Enforcing a level implies warnings about templates that violate it.
         if levels[2].is_none() && levels[0].is_some_and(|(level, is_valid)| is_valid && level > warn.level) {
             warn.level = enforce.level;
             warn.version = versions[2].unwrap_or(enforce.version);
@@ -111,7 +111,7 @@ impl Policy {
     }
 }
 
-/// Kubernetes lists what is wrong by mode: its level, then its version.
+/// Kubernetes lists the causes by mode: its level, then its version.
 fn in_order(mut causes: Vec<Cause>) -> Vec<Cause> {
     let mode = |cause: &Cause| ["/enforce", "/audit", "/warn"].iter().position(|mode| cause.field.contains(mode));
     causes.sort_by_key(mode);

@@ -5,13 +5,13 @@ use coracle_api::{Reason, Request, Status, StatusDetails};
 /// How an answer is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Media {
-    /// `application/json`; also what clients that ask for protobuf get, since they go by the answer's content type.
+    /// `application/json`. Clients that ask for protobuf get it too, because they follow the response's content type.
     Json,
     /// `application/yaml`.
     Yaml,
 }
 
-/// What an answer shows of objects.
+/// The form of the objects in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     /// Whole objects.
@@ -22,7 +22,7 @@ pub(crate) enum Form {
     Partial,
 }
 
-/// What a Table's rows carry.
+/// The part of each object that a Table's rows include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IncludeObject {
     /// No object.
@@ -92,14 +92,14 @@ pub(crate) fn clauses(accept: &str) -> Vec<Clause<'_>> {
     clauses
 }
 
-/// What an answer has to show.
+/// The content of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
     /// An object of a resource.
     Object,
     /// Several.
     List,
-    /// What is made up for the answer, as a review is: it has no columns.
+    /// A value that exists only in the response, such as a review: it has no columns.
     Plain,
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Sta
     Err(not_acceptable())
 }
 
-/// 406, with what would be accepted.
+/// 406, with the acceptable media types.
 pub(crate) fn not_acceptable() -> Status {
     let message = "406: Not Acceptable\n\nAvailable representations: application/json, application/yaml, \
         application/vnd.kubernetes.protobuf";
@@ -150,7 +150,7 @@ pub(crate) fn pretty(request: &Request) -> bool {
     ["curl", "Wget", "Mozilla/5.0"].iter().any(|person| agent.starts_with(person))
 }
 
-/// What a body is in.
+/// The format of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BodyMedia {
     /// JSON.

@@ -30,7 +30,7 @@ pub(crate) struct ListOptions {
     pub(crate) labels: LabelSelector,
     /// The field selector, every field of which the kind knows.
     pub(crate) fields: FieldSelector,
-    /// `limit`; zero is none.
+    /// `limit`; zero means no limit.
     pub(crate) limit: usize,
     /// `continue`, as it came.
     pub(crate) continue_token: String,
@@ -201,14 +201,14 @@ pub(crate) enum FieldValidation {
     Strict,
 }
 
-/// What `CreateOptions`, `UpdateOptions` and `PatchOptions` have in common.
+/// The common fields of `CreateOptions`, `UpdateOptions` and `PatchOptions`.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteOptions {
     /// Nothing is stored.
     pub(crate) dry_run: bool,
-    /// What is done about unknown fields.
+    /// The handling of unknown fields.
     pub(crate) validation: FieldValidation,
-    /// Who manages the fields that are written.
+    /// The manager of the written fields.
     pub(crate) manager: String,
     /// `force` of an apply patch.
     pub(crate) force: Option<bool>,
@@ -274,14 +274,14 @@ fn dry_run_causes(values: &[String]) -> Vec<Cause> {
     vec![field_cause("FieldValueNotSupported", "dryRun", message)]
 }
 
-/// What becomes of dependents.
+/// The effect of a deletion on dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Propagation {
-    /// They are deleted afterwards.
+    /// The dependents are deleted afterwards.
     Background,
-    /// They are deleted first.
+    /// The dependents are deleted first.
     Foreground,
-    /// They stay.
+    /// The dependents stay.
     Orphan,
 }
 
@@ -292,7 +292,7 @@ pub(crate) struct DeleteOptions {
     pub(crate) dry_run: bool,
     /// `gracePeriodSeconds`.
     pub(crate) grace_period: Option<i64>,
-    /// `propagationPolicy`, or what `orphanDependents` means.
+    /// `propagationPolicy`, or the equivalent of `orphanDependents`.
     pub(crate) propagation: Option<Propagation>,
     /// `orphanDependents` was given as false: a deletion that takes time answers 202.
     pub(crate) orphan_false: bool,

@@ -1,11 +1,11 @@
-//! Paths: `/api/v1/namespaces/default/pods/web/status` and what its parts mean.
+//! Parses paths such as `/api/v1/namespaces/default/pods/web/status`.
 //!
 //! Source: `RequestInfo` of `k8s.io/apiserver`.
 
 /// Subresources of a Namespace: they stand where a namespaced resource would.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
-/// What a path leads to.
+/// The target of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     /// A resource, whether it is served or not.
@@ -14,7 +14,7 @@ pub(crate) enum Target {
     Path,
 }
 
-/// The parts of a resource's path; what is absent is empty.
+/// The parts of a resource's path; an absent part is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResourcePath {
     /// The group, empty for the core group.
@@ -29,7 +29,7 @@ pub(crate) struct ResourcePath {
     pub(crate) name: String,
     /// The subresource.
     pub(crate) subresource: String,
-    /// What follows the subresource, with its leading slash (for `proxy`).
+    /// The path after the subresource, with its leading slash (for `proxy`).
     pub(crate) rest: String,
     /// Whether it is a path of the old `/watch/` form.
     pub(crate) watch: bool,

@@ -8,7 +8,8 @@ use super::Text;
 use crate::kinds::value::items;
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// After so many causes the items of lists are no longer checked: a request of wrong items would get an answer of a hundred times its size.
+/// After this many causes, list items are no longer checked. Otherwise a request of invalid items would get an answer a hundred times its
+/// size.
 const CAUSES_MAX: usize = 1000;
 
 /// The checks of one field.
@@ -42,9 +43,9 @@ pub enum Check {
     Minimum(i64, &'static str),
     /// The number is at most this; the text says so.
     Maximum(i64, &'static str),
-    /// The list or map has at most so many items. A failure ends the checks of the field.
+    /// The list or map has at most this many items. A failure ends the checks of the field.
     MaxItems(usize),
-    /// The text has at most so many bytes.
+    /// The text has at most this many bytes.
     MaxBytes(usize),
     /// The function finds no error in the text.
     Format(fn(&str) -> Vec<String>),

@@ -13,7 +13,7 @@ use crate::request::options::flag;
 use crate::verb::create::value_of;
 use crate::verb::get::existing;
 
-/// Checks what is asked, and leads to the node that has the log.
+/// Checks the request, and leads to the node that has the log.
 pub(super) fn log(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = parse(context.request)?;
     let object = existing(context)?;
@@ -21,7 +21,7 @@ pub(super) fn log(context: &mut Context<'_>) -> Result<Step, Status> {
     let container = container(&pod, context.request.param("container").unwrap_or_default())?;
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {
-        // No node has anything to tell yet.
+        // No node has a log yet.
         return Ok(Step::Respond(Response { status: 204, ..Response::default() }));
     }
     check_state(&pod, &container, &options)?;

@@ -22,11 +22,11 @@ use crate::{admission, decode};
 
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";
-/// How long a token is valid when nothing is said, and the bounds, in seconds.
+/// The default lifetime of a token and its bounds, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;
 const SECONDS_MIN: i64 = 600;
 const SECONDS_MAX: i64 = 1 << 32;
-/// What kubelets ask for: the token lives longer, so that a client that never reads it again goes on for a year.
+/// The lifetime that kubelets request, and its extension. A client that never rereads its token keeps working for a year.
 const SECONDS_EXTENDED: (i64, i64) = (3607, 365 * 24 * 60 * 60);
 
 /// Answers with the request and, in its status, a signed token.
@@ -58,7 +58,7 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     Ok(Step::Call(Callout::SignToken { claims }, Box::new(asked)))
 }
 
-/// Notes who set which fields, as of any object that is created.
+/// Records the managed fields, as for any created object.
 fn track(context: &Context<'_>, options: &WriteOptions, request: &mut Value) -> Result<(), Status> {
     if let Some(map) = request.as_object_mut() {
         // The status is the server's to say.
@@ -79,7 +79,7 @@ fn track(context: &Context<'_>, options: &WriteOptions, request: &mut Value) -> 
     Ok(())
 }
 
-/// Fills in what may be left out, and refuses what is wrong.
+/// Defaults and validates the request.
 fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status> {
     let (name, namespace) = (context.path.name.as_str(), context.path.namespace.as_str());
     let metadata = metadata_of(request);
@@ -114,7 +114,7 @@ fn wrong(seconds: i64) -> Vec<Cause> {
     vec![invalid_cause("spec.expirationSeconds", &seconds.into(), why)]
 }
 
-/// What the token lives and dies with: the object that is named, and a pod's node for information.
+/// The objects that the token is bound to: the object that is named, and a pod's node for information.
 fn bound(context: &Context<'_>, reference: &Value) -> Result<Vec<(&'static str, Arc<Object>)>, Status> {
     if !reference.is_object() {
         return Ok(Vec::new());

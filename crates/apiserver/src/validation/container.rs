@@ -11,7 +11,7 @@ use super::volume::{check_descending_path, check_field_ref, check_resource_ref};
 use super::{placement, resources};
 use crate::kinds::value::{items, text};
 
-/// What a container may refer to in its pod.
+/// The parts of a pod that a container may refer to.
 #[derive(Debug)]
 pub(crate) struct PodContext {
     /// The names of the pod's volumes that are right.
@@ -80,7 +80,7 @@ pub(crate) fn check_init_containers(
 pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     const NOT_THEIRS: [&str; 7] =
         ["ports", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle", "resources", "resizePolicy"];
-    // What is wrong with the volumes themselves is told elsewhere.
+    // Another check validates the volumes themselves.
     let volumes = items(spec, "volumes").iter().map(|volume| text(volume, "name").to_owned()).collect();
     let pod = PodContext { volumes, grace: spec["terminationGracePeriodSeconds"].as_i64() };
     let others = || items(spec, "containers").iter().chain(items(spec, "initContainers"));

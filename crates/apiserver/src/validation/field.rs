@@ -17,7 +17,7 @@ impl FieldPath {
         Self(field.to_owned())
     }
 
-    /// A field of what this path leads to.
+    /// The path of a field below this one.
     #[must_use]
     pub fn child(&self, field: &str) -> Self {
         if self.0.is_empty() { Self::new(field) } else { Self(format!("{}.{field}", self.0)) }
@@ -80,7 +80,7 @@ impl Display for Shown {
 /// Further causes are only counted: a cause can have fifty times the size of the key that it is about.
 pub(crate) const KEPT_MAX: usize = 2_000;
 
-/// Collects what is wrong, in the order in which it is found.
+/// Collects causes in the order in which checks find them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Causes {
     kept: Vec<Cause>,
@@ -193,7 +193,7 @@ impl Causes {
         }
     }
 
-    /// Adds what another check found.
+    /// Adds the causes of another check.
     pub fn extend(&mut self, other: Self) {
         self.dropped += other.dropped;
         for cause in other.kept {

@@ -1,7 +1,7 @@
 //! Values of Kubernetes' types as its messages print them: Go structs as JSON.
 //!
-//! Types of the meta package are printed with their published names and without what `omitempty` leaves out. All others are
-//! printed as Kubernetes holds them inside: with Go's names, and with every field.
+//! Types of the meta package are printed with their published names and without the fields that `omitempty` leaves out. All
+//! others are printed as Kubernetes holds them inside: with Go's names, and with every field.
 
 use std::fmt::Write as _;
 
@@ -44,7 +44,7 @@ pub(crate) fn shown(type_name: &str, value: &Value) -> Shown {
         Some(id) => write_struct(&schema, id, value, &mut out),
         None => out = value.to_string(),
     }
-    // Go's encoder escapes what could end a script in a page.
+    // Go's encoder escapes the characters that could end a script in a page.
     Shown::text(out.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e"))
 }
 

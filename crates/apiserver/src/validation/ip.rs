@@ -57,7 +57,7 @@ pub(crate) fn check_range(text: &str, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// What is odd about an address that is legal.
+/// A warning about a valid but unusual address.
 pub(crate) fn warning_for_ip(path: &str, text: &str) -> Option<String> {
     let ip = address(text)?;
     let canonical = match ip {
@@ -71,7 +71,7 @@ pub(crate) fn warning_for_ip(path: &str, text: &str) -> Option<String> {
     differs.then(|| format!("{path}: IPv6 address {text:?} should be in RFC 5952 canonical format ({canonical:?})"))
 }
 
-/// What is odd about a range that is legal.
+/// A warning about a valid but unusual range.
 pub(crate) fn warning_for_range(path: &str, text: &str) -> Option<String> {
     let range = Range::parse(text)?;
     let canonical = format!("{}/{}", range.first(), range.prefix);

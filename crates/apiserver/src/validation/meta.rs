@@ -1,4 +1,4 @@
-//! What must hold for the metadata of every kind.
+//! The validation of metadata, for every kind.
 //!
 //! Source of rules and texts: `k8s.io/apimachinery/pkg/api/validation` (`objectmeta.go`).
 
@@ -21,22 +21,22 @@ const SUBRESOURCE_MAX: usize = 256;
 /// Whether objects of a kind live in namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// They have a `metadata.namespace`.
+    /// The objects have a `metadata.namespace`.
     Namespaced,
-    /// They have none.
+    /// The objects have no namespace.
     Cluster,
 }
 
-/// What the names of a kind's finalizers look like.
+/// The rule for a kind's finalizer names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finalizers {
-    /// They have a domain, or are Kubernetes' own: most kinds.
+    /// The names have a domain, or are Kubernetes' own: most kinds.
     Qualified,
     /// Any name will do.
     Any,
 }
 
-/// What is wrong with the metadata of a new object, whose name has been generated already where it asks for that.
+/// Validates the metadata of a new object, after name generation.
 pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Finalizers) -> Vec<Cause> {
     let (meta, path) = (&object["metadata"], FieldPath::new("metadata"));
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
@@ -67,7 +67,7 @@ pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Final
     causes.into_vec()
 }
 
-/// What is wrong with the metadata of an update. An absent `resourceVersion` is the caller's to judge.
+/// Validates the metadata of an update. An absent `resourceVersion` is the caller's to judge.
 pub fn check_update(new: &Value, old: &Value, finalizers: Finalizers) -> Vec<Cause> {
     let (meta, was, path) = (&new["metadata"], &old["metadata"], FieldPath::new("metadata"));
     let mut causes = Causes::new();

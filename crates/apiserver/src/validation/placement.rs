@@ -1,4 +1,4 @@
-//! Where a pod may run and as whom: tolerations, affinity, spread, security contexts.
+//! A pod's placement and identity: tolerations, affinity, spread, security contexts.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
             "Exists" => {
                 causes.invalid(&path.child("operator"), value, "value must be empty when `operator` is 'Exists'");
             }
-            // Comparisons belong to a feature that is off; Kubernetes names them to those who ask for them.
+            // Comparisons belong to a feature that is off; Kubernetes names them only to a client that uses them.
             "Lt" | "Gt" => causes.not_supported(&path.child("operator"), operator, &["Equal", "Exists", "Lt", "Gt"]),
             _ => causes.not_supported(&path.child("operator"), operator, &["Equal", "Exists"]),
         }

@@ -175,7 +175,7 @@ fn check_host_aliases(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_classes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for field in ["priorityClassName", "runtimeClassName"] {
-        // An empty runtime class is a name that is wrong, an empty priority class is none.
+        // An empty runtime class is an invalid name, but an empty priority class counts as absent.
         if let Some(name) = spec[field].as_str().filter(|name| !name.is_empty() || field == "runtimeClassName") {
             causes.invalid_each(&path.child(field), name, dns_subdomain(name));
         }

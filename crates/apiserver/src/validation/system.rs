@@ -1,4 +1,4 @@
-//! What a pod asks of its operating system: which one it is, and sysctls.
+//! A pod's operating system and sysctls.
 
 use serde_json::Value;
 

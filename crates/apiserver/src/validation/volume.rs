@@ -47,8 +47,7 @@ const SOURCES: [&str; 30] = [
     "flexVolume",
 ];
 
-/// Checks the volumes of the pod of this name (empty for a template's), and gives the names that a mount may use: those of the
-/// volumes that are right.
+/// Checks the volumes of the named pod; the name is empty for a template. Returns the names of the valid volumes, which mounts may use.
 pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, causes: &mut Causes) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let made = |volume: &&Value| !volume["ephemeral"].is_null();

@@ -14,13 +14,13 @@ use crate::{admission, decode, error, external_ips, managed_fields, pod_security
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
-/// The largest stored body, in bytes of JSON: what a request may have, so that a client can send back what it read. Patches could make
-/// an object grow without end.
+/// The largest stored body, in bytes of JSON. It equals the request limit, so a client can send back any object. Patches could make an
+/// object grow without end.
 const STORED_BYTES_MAX: usize = 3 << 20;
 /// How many characters are appended to it.
 const GENERATE_NAME_SUFFIX: usize = 5;
 
-/// Creates what the body holds.
+/// Creates the object in the body.
 pub(crate) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "CreateOptions", false)?;
     let value = decode::object(context, options.validation)?;
@@ -128,7 +128,7 @@ pub(crate) fn states_version(value: &Value) -> bool {
     value["metadata"]["resourceVersion"].as_str().is_some_and(|version| !matches!(version, "" | "0"))
 }
 
-/// The transaction that puts a value, and nothing yet that it depends on. Every stored body is made here, whatever way it came.
+/// The transaction that puts a value, without preconditions yet. Every stored body passes through here.
 ///
 /// # Errors
 ///
@@ -175,7 +175,7 @@ fn check_namespace_is_there(context: &Context<'_>, value: &Value) -> Result<Opti
     Ok(Some(key))
 }
 
-/// Sets what only the server sets, and a name where one is to be generated. Gives whether it made the name up.
+/// Sets the server-owned fields, and a name where one is to be generated. Gives whether it made the name up.
 fn fill_metadata(context: &mut Context<'_>, value: &mut Value) -> bool {
     let now = context.now.wall.rfc3339();
     let uid = context.rng.uuid();

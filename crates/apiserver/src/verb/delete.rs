@@ -1,4 +1,4 @@
-//! DELETE of one object: preconditions, grace, finalizers, and what is answered.
+//! DELETE of one object: preconditions, grace, finalizers, and the response.
 //!
 //! Source of the algorithm: `BeforeDelete` and `updateForGracefulDeletionAndFinalizers` of `k8s.io/apiserver`.
 
@@ -35,16 +35,16 @@ pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
     }
 }
 
-/// What a deletion comes to.
+/// The plan for a deletion.
 #[derive(Debug)]
 pub(crate) enum Plan {
-    /// Something is written.
+    /// The deletion needs a write.
     Write(Box<Proposal>),
-    /// Nothing is (a dry run, or it is going away already); this is the answer.
+    /// No write is needed: a dry run, or an object that is already terminating.
     Answer(Response),
 }
 
-/// Works out what deleting an object does.
+/// Plans the deletion of an object.
 pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &DeleteOptions) -> Result<Plan, Status> {
     check_preconditions(context, object, options)?;
     let before = value_of(context, object);
@@ -103,7 +103,7 @@ fn gone(context: &Context<'_>, object: &Arc<Object>, value: &Value) -> Response 
     if context.strategy.returns_deleted { context.presenter().unstored(200, value) } else { success(context, object) }
 }
 
-/// `Status` with success, naming what is gone.
+/// `Status` with success, naming the deleted object.
 fn success(context: &Context<'_>, object: &Arc<Object>) -> Response {
     let GroupResource { group, resource } = context.resource.published();
     let details = StatusDetails {

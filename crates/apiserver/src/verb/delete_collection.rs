@@ -8,7 +8,7 @@ use crate::verb::delete::{self, Plan};
 use crate::verb::list::{self, Unread};
 use crate::{admission, decode};
 
-/// Lists what is to be deleted; the answer is the list as it was before.
+/// Lists the objects to delete; the answer is the list as it was before.
 pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Status> {
     let body = decode::delete_options(context)?;
     let deletion = DeleteOptions::parse(context.request, body.as_ref())?;

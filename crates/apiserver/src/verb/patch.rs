@@ -70,7 +70,7 @@ pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     update::propose_from(context, value, (old, before), &options, managed_fields::Change::Update, Shape::Object)
 }
 
-/// What the request's patch makes of a value; `type_id` is what a strategic merge patch goes by.
+/// Applies the request's patch to a value. `type_id` guides a strategic merge patch.
 pub(crate) fn patched(context: &Context<'_>, kind: Kind, before: &Value, type_id: TypeId) -> Result<Value, Status> {
     let patch = body(context.request)?;
     let schema = context.registry.schema();
@@ -91,7 +91,7 @@ fn body(request: &Request) -> Result<Value, Status> {
     })
 }
 
-/// Reads the patched value as its type: what the patch brought in is checked here.
+/// Decodes the patched value as its type, which checks the fields that the patch added.
 pub(crate) fn decoded(
     context: &mut Context<'_>,
     kind: Kind,

@@ -14,7 +14,7 @@ use crate::validation::meta;
 use crate::verb::create::{self, check_name, check_namespace, metadata_of, put, value_of};
 use crate::{admission, decode, external_ips, managed_fields, pod_security};
 
-/// What a client cannot change: it is taken over from the stored object.
+/// The fields that a client cannot change. The server copies them from the stored object.
 const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
 
 /// Replaces the object that the path names, or its `subresource`.
@@ -47,7 +47,7 @@ fn create_instead(context: &mut Context<'_>, mut value: Value, options: &WriteOp
     create::propose(context, value, options, managed_fields::Change::Update)
 }
 
-/// Proposes a change of `old` to `value`; both are whole objects. What is the same writes nothing.
+/// Proposes a change of `old` to `value`; both are whole objects. An unchanged object causes no write.
 pub(crate) fn propose(
     context: &mut Context<'_>,
     value: Value,
@@ -60,7 +60,7 @@ pub(crate) fn propose(
     propose_from(context, value, (old, before), options, change, shape)
 }
 
-/// The same for who has read `old` already, as it is stored.
+/// The same for a caller that has read `old` already, as it is stored.
 pub(crate) fn propose_from(
     context: &mut Context<'_>,
     mut value: Value,
@@ -87,7 +87,7 @@ pub(crate) fn propose_from(
     let subresource = &context.path.subresource;
     causes.extend(strategy.validate(&value, Some(&before), subresource));
     if !causes.is_empty() && context.custom.is_none() {
-        // What was stored under other rules can still be changed, and deleted. A custom resource ratchets by its schema.
+        // An object that was stored under other rules can still be changed, and deleted. A custom resource ratchets by its schema.
         let stored = strategy.validate(&before, Some(&before), subresource);
         // A full list may hide a new cause behind the old ones.
         if causes.len() < crate::validation::field::KEPT_MAX {
@@ -137,7 +137,7 @@ pub(crate) fn propose_from(
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })))
 }
 
-/// Checks the stated revision and uid, and puts back what a client cannot change.
+/// Checks the stated revision and uid, and restores the fields that a client cannot change.
 fn take_over(context: &Context<'_>, value: &mut Value, before: &Value, old: &Arc<Object>) -> Result<(), Status> {
     let key = old.key();
     let have = old.metadata().uid.as_ref().map(|uid| uid.as_str().to_owned()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What no recording shows: conflicts, pages, deletions, representations.
+//! Behaviour that no recording shows: conflicts, pages, deletions, representations.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{MAPS, Server, bytes, config_map, names, request};
 
-/// What another client writes in the middle of a request.
+/// Another client's write in the middle of a request.
 fn other_write(server: &Server, name: &str, value: &str) -> Transaction {
     let key = ObjectKey::new(CONFIG_MAPS, "default", name);
     let mut object = server.view().object(&key).map_or_else(|| config_map(name, ""), |object| object.value(None));

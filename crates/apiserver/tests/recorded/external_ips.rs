@@ -1,4 +1,4 @@
-//! What becomes of `externalIPs` where the cluster denies them.
+//! `externalIPs` in a cluster that denies them.
 
 use coracle_api::settings::ClusterSettings;
 use coracle_api::{Attributes, Method, canonical_json};

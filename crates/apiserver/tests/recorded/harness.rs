@@ -24,7 +24,7 @@ pub(crate) enum Reply {
     Tunnel(TunnelSpec),
 }
 
-/// What a driver without a key of its own says: tokens are not signed, and only their claims are read.
+/// The answer of a driver without a key: tokens are not signed, and only their claims are read.
 fn answer(callout: Callout) -> Value {
     let base64 = base64::engine::general_purpose::URL_SAFE_NO_PAD;
     match callout {
@@ -46,13 +46,13 @@ pub(crate) struct Server {
     pub(crate) heartbeats: Heartbeats,
     pub(crate) rng: Rng,
     pub(crate) now: Now,
-    /// What nodes say of what they use.
+    /// The usage that nodes report.
     pub(crate) usage: Value,
     /// How webhooks answer, by name; others cannot be reached.
     pub(crate) webhooks: BTreeMap<String, WebhookScript>,
     /// The name of each webhook that was called, with the review that it got.
     pub(crate) reviews: Vec<(String, Value)>,
-    /// Runs between a proposal and its application, once: what another client does in between.
+    /// Another client's transaction, applied once between a proposal and its application.
     meanwhile: Option<Transaction>,
     /// How many transactions were applied.
     pub(crate) applied: usize,
@@ -93,7 +93,7 @@ impl Server {
         self.now = self.now.after(duration);
     }
 
-    /// What another client does between the next proposal and its application.
+    /// Applies another client's transaction between the next proposal and its application.
     pub(crate) fn meanwhile(&mut self, transaction: Transaction) {
         self.meanwhile = Some(transaction);
     }
@@ -138,7 +138,7 @@ impl Server {
         }
     }
 
-    /// What a request proposes first, without applying it.
+    /// A request's first proposal, without applying it.
     #[track_caller]
     pub(crate) fn proposed(&mut self, request: Request) -> Transaction {
         let mut machine = RequestMachine::new(self.options.clone(), request, self.rng.fork());
@@ -211,7 +211,7 @@ impl Server {
         }
     }
 
-    /// What a watch has to tell, as values, and whether it has closed.
+    /// A watch's new events, as values, and whether it has closed.
     pub(crate) fn poll(&mut self, watcher: &mut Watcher) -> (Vec<Value>, bool) {
         let mut events = Vec::new();
         loop {

@@ -1,4 +1,4 @@
-//! Bodies that nobody could read again: how clients try to store them, and what becomes of one that lies there already.
+//! Unreadable bodies: attempts to store one, and the handling of one that is already stored.
 
 use coracle_api::resources::SERVICES;
 use coracle_api::{Attributes, Method, ObjectKey};
@@ -9,7 +9,7 @@ use crate::harness::{MAPS, Server, bytes, config_map, names, request};
 
 const SERVICE: &str = "/api/v1/namespaces/default/services/web";
 
-/// Managed fields that nest so many levels.
+/// Managed fields that nest `levels` deep.
 fn managed(levels: usize) -> Value {
     let fields = (0..levels).fold(json!({}), |value, _| json!({ "f:x": value }));
     json!([{"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields}])

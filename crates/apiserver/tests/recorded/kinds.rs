@@ -46,7 +46,7 @@ fn is_served(kind: &Kind) -> bool {
     Registry::builtin().by_path(group, version, parts[parts.len() - 1]).is_some()
 }
 
-/// Runs a case, and gives what is compared.
+/// Runs a case, and gives its comparable answer.
 fn ask(server: &mut Server, kind: &Kind, case: &Case) -> Answer {
     let path = case.path.replace("$NS", NAMESPACE);
     let method = match case.method.as_str() {

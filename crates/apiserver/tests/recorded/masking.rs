@@ -1,4 +1,4 @@
-//! What differs from run to run is masked before answers are compared: uids, times, revisions, random names, addresses.
+//! Masks the values that differ between runs: uids, times, revisions, random names, addresses.
 
 use base64::Engine as _;
 use coracle_base::Timestamp;
@@ -87,7 +87,7 @@ pub(crate) fn masked(text: &str) -> String {
     out
 }
 
-/// The claims of a signed token, masked; who signed it is another's business.
+/// The masked claims of a signed token, without its signature.
 fn claims_of(text: &str) -> Option<Value> {
     let [_, claims, _] = text.split('.').collect::<Vec<_>>()[..] else { return None };
     let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(claims).ok()?;

@@ -1,4 +1,4 @@
-//! The metrics API, over what nodes say.
+//! The metrics API, over the nodes' reports.
 
 use std::time::Duration;
 

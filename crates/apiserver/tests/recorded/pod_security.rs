@@ -1,4 +1,4 @@
-//! What the labels `pod-security.kubernetes.io/*` of a namespace do to writes.
+//! The effect of a namespace's labels `pod-security.kubernetes.io/*` on writes.
 
 use coracle_api::{Method, Response};
 use serde_json::{Value, json};

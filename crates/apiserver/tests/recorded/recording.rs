@@ -68,7 +68,7 @@ fn blocks(text: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Reads a request; `None` when nobody knows who asks, which is the driver's to answer.
+/// Reads a request; `None` for an unknown user, which the driver refuses.
 fn parse_request(block: &str) -> Option<Request> {
     let (head, body) = block.split_once("\n\n").unwrap_or((block, ""));
     let mut lines = head.lines();
@@ -196,7 +196,7 @@ fn every_answer_is_that_of_a_real_api_server() {
     assert!(report.is_empty(), "{report}");
 }
 
-/// What the controllers of the recorded cluster wrote before a request.
+/// Repeats the writes of the recorded cluster's controllers before a request.
 #[track_caller]
 fn controllers_write(server: &mut Server, name: &str) {
     for (before, block) in blocks(CONTROLLERS) {

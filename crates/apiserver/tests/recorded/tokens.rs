@@ -1,4 +1,4 @@
-//! Tokens of ServiceAccounts: what may be asked for, and how long they hold.
+//! Tokens of ServiceAccounts: valid requests, and how long they hold.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn token(server: &mut Server, spec: Value) -> String {
     answer["status"]["token"].as_str().unwrap().to_owned()
 }
 
-/// What a review says: the user, or why there is none.
+/// The result of a review: the user, or why there is none.
 fn review(server: &mut Server, spec: &Value) -> Value {
     server.ok(Method::Post, REVIEWS, json!({ "spec": spec }))["status"].clone()
 }

@@ -1,4 +1,4 @@
-//! What admission does to a new pod: service account, priority, runtime class, tolerations, region and zone.
+//! The admission of a new pod: service account, priority, runtime class, tolerations, region and zone.
 //!
 //! Sources: Kubernetes' admission plugins ServiceAccount, Priority, DefaultTolerationSeconds, RuntimeClass and PodTopologyLabels.
 

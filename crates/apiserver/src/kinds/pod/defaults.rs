@@ -1,4 +1,4 @@
-//! What a pod spec says where its author said nothing.
+//! The defaults of a pod spec.
 //!
 //! Everything here may run again on its own result.
 
@@ -177,7 +177,7 @@ fn default_volume(volume: &mut Value) {
     }
 }
 
-/// What is limited and not requested is requested as it is limited.
+/// A resource with a limit and no request gets the limit as its request.
 fn default_requests(container: &mut Value) {
     let Some(Value::Object(limits)) = container["resources"].get("limits").cloned() else { return };
     if let Some(requests) = object_mut(&mut container["resources"], "requests") {
@@ -187,7 +187,7 @@ fn default_requests(container: &mut Value) {
     }
 }
 
-/// The requests of the whole pod, where only its limits are given: what its containers request, else the limits.
+/// The requests of the whole pod, where only its limits are given: its containers' requests, else the limits.
 fn default_pod_requests(spec: &mut Value) {
     let limits = spec["resources"].get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
     if limits.is_empty() {

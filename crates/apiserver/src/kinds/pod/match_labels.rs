@@ -26,7 +26,7 @@ pub(super) fn resolve(pod: &mut Value) {
     }
 }
 
-/// A term without a selector selects nothing, whatever its keys.
+/// A term without a selector selects nothing, regardless of its keys.
 fn extend(term: &mut Value, labels: &Value) {
     if term["labelSelector"].is_null() {
         return;

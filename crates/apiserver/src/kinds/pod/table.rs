@@ -1,4 +1,4 @@
-//! The row of a pod: what `kubectl get pods` shows.
+//! The row of a pod in `kubectl get pods`.
 //!
 //! Source of the algorithm: `printPod` in Kubernetes' printers.
 
@@ -46,7 +46,7 @@ const STATE: Fields = Fields::Only(&[
 
 const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All), ("reason", Fields::All)]);
 
-/// What a pod's row looks at.
+/// The fields that a pod's row reads.
 pub(super) const FIELDS: Fields = Fields::Only(&[
     (
         "metadata",
@@ -135,7 +135,7 @@ impl Restarts {
     }
 }
 
-/// What the containers of a pod amount to.
+/// A summary of a pod's containers.
 #[derive(Debug)]
 struct Summary {
     ready: usize,
@@ -204,7 +204,7 @@ impl Summary {
         (false, sidecar_restarts)
     }
 
-    /// Looks at the containers, the first one last, so that it has the last word.
+    /// Visits the containers in reverse, so that the first one's reason wins.
     fn count_containers(&mut self, pod: &Value) {
         let (mut running, mut failure) = (false, None);
         for container in items(&pod["status"], "containerStatuses").iter().rev() {

@@ -1,4 +1,4 @@
-//! What may change in a pod, and what may not.
+//! The mutable and immutable fields of a pod.
 
 use serde_json::Value;
 
@@ -98,7 +98,7 @@ fn check_tolerations(new: &[Value], old: &[Value], path: &FieldPath, causes: &mu
     }
 }
 
-/// Puts back everything that may change; what differs still may not.
+/// Resets every mutable field. Any remaining difference is forbidden.
 fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut kept = new.clone();
     for list in ["containers", "initContainers"] {

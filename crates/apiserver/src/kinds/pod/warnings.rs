@@ -1,4 +1,4 @@
-//! What is accepted in a pod or a template and most likely not meant: texts for `Warning` headers.
+//! Warnings about valid but probably unintended fields of a pod or template.
 //!
 //! Source of the rules and texts: Kubernetes' `GetWarningsForPod` and `GetWarningsForPodTemplate`.
 
@@ -47,7 +47,7 @@ pub(crate) fn of_pod(pod: &Value) -> Vec<String> {
     warnings
 }
 
-/// About a Deployment or another object with a template of pods in `spec.template`, when it is created and when it changes.
+/// The warnings for the `spec.template` of a Deployment or similar object, on create and on change.
 pub(crate) fn of_owner(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
     let generation = |object: &Value| object["metadata"]["generation"].clone();
     if !subresource.is_empty() || old.is_some_and(|old| generation(old) == generation(object)) {
@@ -58,7 +58,7 @@ pub(crate) fn of_owner(object: &Value, old: Option<&Value>, subresource: &str) -
     name.into_iter().chain(template).collect()
 }
 
-/// About the name of what becomes a part of pods' names.
+/// The warning for a name that becomes part of pod names.
 pub(crate) fn of_name(object: &Value, used_in: &str) -> Option<String> {
     let name = text(&object["metadata"], "name");
     let wrong = dns_label(name);
@@ -101,7 +101,7 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
     for list in ["initContainers", "containers"] {
         for (index, container) in items(spec, list).iter().enumerate() {
             let path = format!("{at}spec.{list}[{index}]");
-            // Ports of init containers that are over by then are nobody's.
+            // Init containers have ended by then, so their ports do not collide.
             if list == "containers" || container["restartPolicy"] == "Always" {
                 ports.look(container, &path, &mut warnings);
             }

@@ -1,6 +1,6 @@
-//! Addresses and node ports of Services: what is asked for, what is given back, what cannot be had.
+//! Allocates, releases and checks the addresses and node ports of Services.
 //!
-//! They are chosen when a write is applied; here it is only said which and where they go.
+//! The store chooses the values at apply. This module only names the pools and the target fields.
 
 use std::net::Ipv4Addr;
 
@@ -19,7 +19,7 @@ const ADDRESSES: &str = "service-addresses";
 /// The pool of node ports.
 const NODE_PORTS: &str = "node-ports";
 
-/// What a change of a Service asks for and gives back.
+/// The allocations and releases for a change of a Service.
 pub(super) fn settlements(options: &ServerOptions, new: &Value, old: Option<&Value>, write: usize) -> Vec<Settlement> {
     let mut plan = Plan { owner: owner_of(new), write, settlements: Vec::new() };
     plan.release(ADDRESSES, old.and_then(address_of), address_of(new));
@@ -81,7 +81,7 @@ impl Plan {
             return;
         }
         let automatic = spec["allocateLoadBalancerNodePorts"] != false || text(spec, "type") == "NodePort";
-        // What is asked for by number goes first, lest it is given away as any free one.
+        // Requested ports go first, so that the pool does not hand them out as free ones.
         let mut asked: Vec<u64> = node_ports_of(new).into_iter().filter(|port| !had.contains(port)).collect();
         asked.sort_unstable();
         asked.dedup();
@@ -178,7 +178,7 @@ fn state(context: &StrategyContext<'_>, pool: &Pool, object: &Value, value: u64)
     if taken { State::Taken } else { State::Free }
 }
 
-/// Who holds what a Service is given.
+/// The owner of a Service's allocations.
 fn owner_of(object: &Value) -> ObjectKey {
     let meta = &object["metadata"];
     ObjectKey::new(resources::SERVICES, text(meta, "namespace"), text(meta, "name"))

@@ -10,13 +10,13 @@ use super::validation::check_cluster_ips;
 use super::{is_headless, needs_cluster_ip};
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// Fills in the families and their policy, or says what is wrong with those that are asked for.
+/// Fills in the IP families and their policy, or refuses the requested ones.
 pub(super) fn settle(object: &mut Value) -> Result<(), Status> {
     let name = text(&object["metadata"], "name").to_owned();
     let Some(spec) = object_mut(object, "spec").filter(|spec| needs_cluster_ip(spec)) else { return Ok(()) };
     let selectorless = is_headless(spec) && same(&spec["selector"], &Value::Null);
     default(spec, "ipFamilyPolicy", if selectorless { "RequireDualStack" } else { "SingleStack" });
-    // What does not fit together is told alone, and before everything else.
+    // An inconsistency is reported alone, before all other errors.
     for check in [check_cluster_ips, check_policy, check_configured] {
         let mut causes = Causes::new();
         check(spec, &FieldPath::new("spec"), &mut causes);

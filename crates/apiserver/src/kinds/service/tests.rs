@@ -36,7 +36,7 @@ fn wrong(mut object: Value) -> Vec<String> {
     texts(rules().validate(&object, None, ""))
 }
 
-/// Settlements in short: what is taken and where it goes, what is given back.
+/// A short form of the settlements: allocations with their targets, and releases.
 fn plan(object: &Value, old: Option<&Value>) -> Vec<String> {
     let short = |settlement: Settlement| match settlement {
         Settlement::Allocate { pool, want: Want::Any, pointers, .. } => {

@@ -1,4 +1,4 @@
-//! What a Service must look like.
+//! The validation of Services.
 
 use coracle_api::Cause;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ const FAMILY_POLICIES: [&str; 3] = ["PreferDualStack", "RequireDualStack", "Sing
 /// How long a client can stay with a pod at most, in seconds: a day.
 const AFFINITY_MAX: i64 = 86_400;
 
-/// What is wrong with a Service; an update is checked against what it was first.
+/// Validates a Service. An update is first checked against the old object.
 pub(super) fn check(object: &Value, old: Option<&Value>) -> Vec<Cause> {
     let (spec, path) = (&object["spec"], FieldPath::new("spec"));
     let mut causes = Causes::new();
@@ -146,7 +146,7 @@ fn check_affinity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Whether addresses, families and their policy fit together, whatever the cluster has.
+/// Whether addresses, families and their policy fit together, regardless of the cluster's families.
 pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let (one, list, at) = (text(spec, "clusterIP"), items(spec, "clusterIPs"), path.child("clusterIPs"));
     let whole = || spec["clusterIPs"].clone();

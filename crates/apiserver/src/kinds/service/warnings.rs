@@ -1,4 +1,4 @@
-//! What is accepted in a Service and most likely not meant.
+//! Warnings about valid but probably unintended fields of a Service.
 //!
 //! Source of rules and texts: Kubernetes' `GetWarningsForService`.
 

@@ -1,4 +1,4 @@
-//! The finalizers that tell the garbage collector what becomes of dependents.
+//! The finalizers that tell the garbage collector how to treat dependents.
 
 use serde_json::Value;
 

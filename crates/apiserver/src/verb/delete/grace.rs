@@ -11,7 +11,7 @@ use crate::verb::create::metadata_of;
 /// `spec.terminationGracePeriodSeconds` where nothing says otherwise.
 const DEFAULT_PERIOD: i64 = 30;
 
-/// What a deletion means for an object's grace.
+/// An object's grace period under a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grace {
     /// Nothing keeps it.

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use coracle_api::{Reason, Response, Revision, Status};
 use serde_json::{Value, json};
 
-/// What a token says.
+/// The content of a continue token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Token {
     /// The revision to read at; `None` for the current one.

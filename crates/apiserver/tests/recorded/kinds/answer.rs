@@ -1,4 +1,4 @@
-//! An answer as it is compared: what differs from server to server, or from run to run, is masked or left out.
+//! The comparable form of an answer, without the parts that differ between servers or runs.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use super::case::Case;
 /// Annotations and columns that a controller fills in.
 const BY_CONTROLLERS: [&str; 2] = ["deployment.kubernetes.io/revision", "MissingPL"];
 
-/// What is compared of an answer.
+/// The compared parts of an answer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -18,12 +18,12 @@ pub(super) struct Answer {
     pub(super) body: Value,
 }
 
-/// What decides about a text whether it is masked.
+/// The context that decides whether a text is masked.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Masks<'a> {
-    /// The request's body: what the client gave is compared.
+    /// The request's body: values from the client stay unmasked.
     pub(super) sent: &'a str,
-    /// What stands for `$NS`.
+    /// The value of `$NS`.
     pub(super) namespace: &'a str,
     /// Addresses and node ports are given by the server.
     pub(super) service: bool,
@@ -107,7 +107,7 @@ fn compare(expected: &Value, found: &Value, at: &str, lines: &mut String) {
     }
 }
 
-/// The body without what is not compared.
+/// The compared parts of the body.
 fn shown(mut body: Value, case: &Case, masks: &Masks<'_>) -> Value {
     if body["kind"] == "Table" {
         show_table(&mut body, case);
@@ -239,7 +239,7 @@ impl Masks<'_> {
         out
     }
 
-    /// The length of what is masked here, and what stands for it.
+    /// The length of the variable text here, and its placeholder.
     fn variable(&self, before: &str, rest: &str) -> Option<(usize, String)> {
         let given = |length: usize, mark: &str| {
             let given = self.sent.contains(&rest[..length]);

@@ -37,7 +37,7 @@ pub(super) struct Kind {
     pub(super) path: String,
     /// The body that most cases change.
     pub(super) body: Value,
-    /// What most answers are like.
+    /// The answer that most cases resemble.
     pub(super) answer: Value,
     /// In the order in which they are asked.
     pub(super) cases: Vec<Case>,

@@ -1,8 +1,8 @@
-//! A value as its differences from another one: a line each, a JSON pointer and what stands there.
+//! A value as its differences from another one: a line each, a JSON pointer and its value.
 
 use serde_json::Value;
 
-/// What a pointer leads to no more.
+/// The mark of a removed value.
 const GONE: &str = "-";
 
 /// The lines that make `value` of `base`; one line with the whole where that is shorter.
