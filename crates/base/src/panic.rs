@@ -1,12 +1,12 @@
-//! A panic as a value: what one object brings about must not end the work on all others.
+//! Turns a panic into a value, so that one bad object does not stop the work on all others.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Does a piece of work; `Err` has the text of the panic that ended it. The panic hook has reported the place in the program by then.
 ///
-/// What the work was changing may be left half changed. The caller makes that sound: it passes nothing mutable, or forgets afterwards
-/// what the work may have touched. Where panics abort the process, this function does not return.
+/// The work may leave its data half changed. So the caller passes nothing mutable, or discards that data afterwards. Where panics
+/// abort the process, this function does not return.
 ///
 /// # Errors
 ///
@@ -15,7 +15,7 @@ pub fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| text(&*panic))
 }
 
-/// What `panic!` was called with; other payloads have no text.
+/// The message of a `panic!`. Other payloads have no text.
 fn text(panic: &(dyn Any + Send)) -> String {
     let text =
         panic.downcast_ref::<&str>().map(ToString::to_string).or_else(|| panic.downcast_ref::<String>().cloned());

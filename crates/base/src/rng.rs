@@ -13,7 +13,7 @@ impl Rng {
         Self(fastrand::Rng::with_seed(seed))
     }
 
-    /// A generator of its own, seeded from this one: what it draws does not shift what this one draws later.
+    /// A separate generator, seeded from this one. Its draws do not shift this one's later draws.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self(self.0.fork())

@@ -1,4 +1,4 @@
-//! Time as a value: a monotonic reading for timers and a wall reading for what objects record.
+//! Time as a value: a monotonic reading for timers and a wall reading for timestamps in objects.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -102,7 +102,7 @@ impl Timestamp {
         if nanos < 0 { Duration::ZERO } else { Duration::from_nanos(nanos.cast_unsigned()) }
     }
 
-    /// Drops what is finer than a second, as `metav1.Time` does.
+    /// Drops fractions of a second, as `metav1.Time` does.
     #[must_use]
     pub const fn truncate_to_secs(self) -> Self {
         Self::from_secs(self.as_secs())
@@ -147,7 +147,7 @@ impl<'de> Deserialize<'de> for Timestamp {
     }
 }
 
-/// What a step is told of time: `mono` for timers in memory, `wall` for what objects record and deadlines read from them.
+/// The time of a step: `mono` for timers in memory, `wall` for timestamps and deadlines in objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Now {
     /// The monotonic reading.

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-/// What is wrong with encoded bytes.
+/// A defect in encoded bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Damage(pub Cow<'static, str>);
@@ -29,17 +29,17 @@ const CAPACITY_MAX: usize = 1024;
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// What was written.
+    /// The written bytes.
     pub fn finish(self) -> Vec<u8> {
         self.0
     }
 
-    /// What was written so far.
+    /// The bytes written so far.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Bytes as they are; who reads them knows how many there are.
+    /// Writes bytes without a length. The reader must know it.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
@@ -63,7 +63,7 @@ impl Writer {
         self.raw(&number.to_le_bytes());
     }
 
-    /// How many of something follow.
+    /// Writes a count of items.
     pub fn length(&mut self, length: usize) {
         self.number(length as u64);
     }
@@ -79,7 +79,7 @@ impl Writer {
         self.bytes(text.as_bytes());
     }
 
-    /// Something or nothing.
+    /// Writes an optional value.
     pub fn option<T>(&mut self, option: Option<T>, write: impl FnOnce(&mut Self, T)) {
         self.byte(option.is_some().into());
         if let Some(value) = option {
@@ -118,7 +118,7 @@ impl<'a> Reader<'a> {
         Ok(*first)
     }
 
-    /// What [`Writer::number`] wrote.
+    /// Reads the output of [`Writer::number`].
     pub fn number(&mut self) -> Result<u64, Damage> {
         let mut number = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -135,19 +135,19 @@ impl<'a> Reader<'a> {
         Err("a number is too large".into())
     }
 
-    /// What [`Writer::signed`] wrote.
+    /// Reads the output of [`Writer::signed`].
     pub fn signed(&mut self) -> Result<i64, Damage> {
         self.array().map(i64::from_le_bytes)
     }
 
-    /// As many bytes as the array has: what [`Writer::raw`] wrote.
+    /// Reads `N` bytes that [`Writer::raw`] wrote.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
         let (bytes, rest) = self.0.split_first_chunk().ok_or("it ends early")?;
         self.0 = rest;
         Ok(*bytes)
     }
 
-    /// What [`Writer::bytes`] wrote.
+    /// Reads the output of [`Writer::bytes`].
     pub fn bytes(&mut self) -> Result<&'a [u8], Damage> {
         let length = self.number()?;
         let split = usize::try_from(length).ok().and_then(|length| self.0.split_at_checked(length));
@@ -156,12 +156,12 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// What [`Writer::text`] wrote.
+    /// Reads the output of [`Writer::text`].
     pub fn text(&mut self) -> Result<&'a str, Damage> {
         std::str::from_utf8(self.bytes()?).map_err(|_| "a text is not UTF-8".into())
     }
 
-    /// What [`Writer::option`] wrote.
+    /// Reads the output of [`Writer::option`].
     pub fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T, Damage>) -> Result<Option<T>, Damage> {
         match self.byte()? {
             0 => Ok(None),
@@ -170,7 +170,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// What [`Writer::list`] wrote.
+    /// Reads the output of [`Writer::list`].
     pub fn list<T>(&mut self, mut read: impl FnMut(&mut Self) -> Result<T, Damage>) -> Result<Vec<T>, Damage> {
         let length = self.number()?;
         let mut list = Vec::with_capacity(usize::try_from(length).unwrap_or(CAPACITY_MAX).min(CAPACITY_MAX));
