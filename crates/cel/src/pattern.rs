@@ -1,6 +1,6 @@
 //! Regular expressions in Go's syntax, on the `regex` crate.
 //!
-//! The two syntaxes differ in details that published schemas use. In Go, `\d`, `\w`, `\s` and `\b` are ASCII, a brace without a
+//! The two syntaxes differ in details that published schemas use. In Go, `\d`, `\w`, `\s` and `\b` are ASCII. A brace without a
 //! count is a literal, and a class knows neither nested classes nor set operations. This module rewrites those details.
 
 use std::fmt::Write as _;

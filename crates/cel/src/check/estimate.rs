@@ -1,7 +1,7 @@
 //! The static estimate of an expression's cost, from the bounds of the schema.
 //!
-//! Published definitions fit Kubernetes' budget only as Kubernetes estimates them. So this module keeps Kubernetes' blind spots:
-//! a key of a map has the size 0, and a part of a computed value has the size of `self`. The limits at run time cover both.
+//! Published definitions fit Kubernetes' budget only as Kubernetes estimates them. So this module keeps Kubernetes' blind spots.
+//! A key of a map has the size 0, and a part of a computed value has the size of `self`. The limits at run time cover both.
 
 use super::Checked;
 use crate::Type;

@@ -81,7 +81,7 @@ fn extreme<'a>(m: &Meter<'a>, list: Items<'a>, wanted: Ordering, name: &str) -> 
     items.try_fold(first, |best, item| if compare(m, item?, best)? == wanted { item } else { Ok(best) })
 }
 
-/// Whether `items` has an item that is a member of `set`, or with `false` an item that is none.
+/// Whether `items` has an item that is a member of `set`, or with `false` an item that is not.
 fn any<'a>(m: &Meter<'a>, items: Items<'a>, set: Items<'a>, is_member: bool) -> Outcome<'a, bool> {
     for item in items.iter(m) {
         if position(m, &mut set.iter(m), item?)?.is_some() == is_member {
