@@ -1,5 +1,4 @@
-//! Builds what the binary brings along: the images of the example's guest, made for wasm32-wasip2, and the descriptions
-//! of Kubernetes' types.
+//! Builds the binary's embedded data: the images of the example's guest, made for wasm32-wasip2, and the descriptions of Kubernetes' types.
 
 #[path = "build/descriptions.rs"]
 mod descriptions;

@@ -16,8 +16,9 @@ use flate2::write::ZlibEncoder;
 /// The version whose types the binary chooses, too.
 const VERSION: &str = "v1_36";
 
-/// Writes them to a file, compressed: a line each of the type's full name, the field's JSON name (empty for the type
-/// itself) and the description, parted by tabs; in a description a line's end and a backslash are `\n` and `\\`.
+/// Writes the descriptions to a compressed file. Each line has three tab-separated columns: the type's full name, the
+/// field's JSON name (empty for the type), and the description. A description escapes newlines and backslashes as `\n`
+/// and `\\`.
 pub(crate) fn write(file: &Path) {
     let source = source().join("src").join(VERSION);
     let mut files = Vec::new();
@@ -39,7 +40,7 @@ pub(crate) fn write(file: &Path) {
 /// The folder of the crate's source: only cargo knows whether it is in the registry's cache or vendored.
 fn source() -> PathBuf {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // What other platforms need may not be there, and is not asked for.
+    // The dependencies of other platforms may be absent, so the query skips them.
     cargo.args(["metadata", "--format-version", "1", "--filter-platform"]);
     cargo.arg(env::var_os("TARGET").expect("cargo sets TARGET"));
     cargo.current_dir(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));
@@ -66,7 +67,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
 
 /// Reads the schema of the type that a file is about, if it has one.
 ///
-/// The type's name stands alone in a line below `schema_name`. The type's own description is the first one behind it; a property's
+/// The type's name stands alone in a line below `schema_name`. The type's own description is the first one after it. A property's
 /// name starts a line at the depth of properties, and the next description is its.
 fn of_file(text: &str, lines: &mut String) {
     const PROPERTY: &str = "                \"";
@@ -93,7 +94,7 @@ fn of_file(text: &str, lines: &mut String) {
     }
 }
 
-/// The text of a string literal of Rust or JSON that goes on behind its opening quote, and what follows its closing one.
+/// Parses a Rust or JSON string literal after its opening quote. Returns its text and the rest of the input.
 fn literal(text: &str) -> Option<(String, &str)> {
     let mut out = String::new();
     let mut chars = text.chars();

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// What `sudo` opens a session of root's with. There the user is root, until the session ends.
+/// The programs with which `sudo` opens a root session. There the user is root, until the session ends.
 #[cfg(unix)]
 const SESSIONS: [&str; 9] = ["sh", "ash", "bash", "dash", "fish", "ksh", "su", "tcsh", "zsh"];
 
@@ -15,8 +15,7 @@ pub(crate) fn home() -> Option<PathBuf> {
     dirs::home_dir()
 }
 
-/// Root's home, where this process is root for another user: `sudo` may leave that user's `HOME` as it is, and data of root's in there would
-/// be in the user's way.
+/// Root's home, if this process runs under `sudo`. `sudo` may keep the caller's `HOME`, where root-owned data would be in the user's way.
 #[cfg(unix)]
 pub(crate) fn home_of_root() -> Option<PathBuf> {
     caller().and_then(|_| home_of(0))
@@ -27,7 +26,7 @@ pub(crate) fn home_of_root() -> Option<PathBuf> {
     None
 }
 
-/// The user who had `sudo` run this command.
+/// The user that ran this command with `sudo`.
 #[cfg(unix)]
 fn caller() -> Option<u32> {
     caller_in(rustix::process::geteuid().as_raw(), |name| std::env::var(name).ok())

@@ -21,12 +21,12 @@ use crate::caller;
 use crate::kubeconfig::{self, Entry};
 use crate::terminal::note;
 
-/// Where macOS has its data, root's folders are others, too.
+/// macOS has other data folders, also for root.
 const MACOS: bool = cfg!(target_os = "macos");
-/// What members see of this program: they answer a person's look at things where a controller would have to wait.
+/// This program's user agent. A member without a majority answers its reads, because a person sent them.
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
-/// What a running cluster leaves in its data directory, so that other commands find it.
+/// The file that a running cluster leaves in its data directory, so that other commands find it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ServerFile {
     /// `https://127.0.0.1:6443`
@@ -43,7 +43,7 @@ pub(crate) struct Connection {
     last: Arc<AtomicUsize>,
 }
 
-/// Where the data is kept when nobody says otherwise.
+/// The default data directory.
 pub(crate) fn default_data_dir() -> Result<PathBuf> {
     let of_root = caller::home_of_root()
         .map(|home| home.join(if MACOS { "Library/Application Support" } else { ".local/share" }));
@@ -59,7 +59,7 @@ pub(crate) fn key_dir() -> Option<PathBuf> {
     Some(of_root.or_else(dirs::config_dir)?.join("coracle/keys"))
 }
 
-/// What the cluster that runs on a data directory left there; `None` where none runs.
+/// The server file of the cluster that runs on a data directory; `None` if none runs.
 pub(crate) fn server_of(data_dir: &Path) -> Result<Option<ServerFile>> {
     let Ok(server) = std::fs::read_to_string(data_dir.join("server.json")) else { return Ok(None) };
     serde_json::from_str(&server).map(Some).with_context(|| format!("{}/server.json is damaged", data_dir.display()))
@@ -80,8 +80,8 @@ pub(crate) async fn connect(which: &Which) -> Result<Connection> {
     Connection::to(&entry(which).await?)
 }
 
-/// The entry of the cluster that a command is about: that of the data directory or the kubeconfig that the user names; otherwise that of the
-/// kubeconfig's context, or of the cluster that runs on the usual data directory while the context's does not answer.
+/// The entry of a command's cluster. A named data directory or kubeconfig comes first, then the kubeconfig's context. If that cluster does
+/// not answer, the default data directory counts.
 pub(crate) async fn entry(which: &Which) -> Result<Entry> {
     if let Some(data_dir) = &which.data_dir {
         let none = || anyhow!("no cluster runs on {}; start it with `coracle up --data-dir`", data_dir.display());
@@ -131,7 +131,7 @@ impl Connection {
         Ok(Self::inside(client(&entry.server, entry)?))
     }
 
-    /// Sends a request to the member that answered last; to another where nobody listens, because then nothing was sent.
+    /// Sends a request to the member that answered last. Tries another if the connection fails, because then nothing was sent.
     async fn ask(&self, request: impl Fn() -> Result<Request<Body>>) -> Result<http::Response<Body>> {
         let first = self.last.load(Ordering::Relaxed);
         let mut failed = None;
@@ -217,7 +217,7 @@ impl Connection {
         self.receive(request, &mut take_all).await
     }
 
-    /// What a request with a body of JSON is answered with, piece by piece to the end.
+    /// Sends a JSON body and streams the whole response to `take`.
     pub(crate) async fn download(
         &self,
         path: &str,

@@ -28,7 +28,7 @@ mod tests {
         assert!(pod.starts_with("Pod is a collection of containers"), "{pod}");
         let selector = table.find("io.k8s.api.core.v1.PodSpec", Some("nodeSelector")).unwrap();
         assert!(selector.starts_with("NodeSelector is a selector which must be true"), "{selector}");
-        // A description of several lines, one with quotes, and a property that is called like what is looked for.
+        // A description of several lines, one with quotes, and a property named like the parser's keyword.
         assert!(table.find("io.k8s.apimachinery.pkg.api.resource.Quantity", None).unwrap().contains("\n\n"));
         let ports = table.find("io.k8s.api.core.v1.Container", Some("ports")).unwrap();
         assert!(ports.contains(r#"the default "0.0.0.0" address"#), "{ports}");

@@ -26,7 +26,7 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 /// How many names are tried for a context.
 const NAMES_MAX: usize = 1_000;
 
-/// Whose a context is.
+/// The owner of a context.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Owner {
@@ -66,7 +66,7 @@ impl Owner {
         }
     }
 
-    /// What the context is called beside `coracle`.
+    /// The part of the context's name besides `coracle`.
     fn label(&self) -> String {
         let Self::DataDir(directory) = self else { return "memory".into() };
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
@@ -117,7 +117,7 @@ pub(crate) struct Entry {
     pub(crate) ca_certificate: String,
     /// The administrator's token.
     pub(crate) token: String,
-    /// Every server of the cluster, where there are several: what speaks to one may speak to any.
+    /// Every server of the cluster, where there are several: the same credentials work for all.
     pub(crate) servers: Vec<String>,
 }
 
@@ -134,7 +134,7 @@ const SERVERS: &str = "servers.coracle.dev";
 const OWNER: &str = "owner.coracle.dev";
 const REPLACED: &str = "replaced.coracle.dev";
 
-/// What became of a kubeconfig.
+/// The result of writing a kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Written {
     /// The name of the cluster's context.
@@ -143,7 +143,7 @@ pub(crate) struct Written {
     pub(crate) current: Option<String>,
 }
 
-/// What an entry says of its cluster.
+/// The `cluster` section for an entry.
 fn cluster_of(entry: &Entry) -> Value {
     let ca = base64(entry.ca_certificate.as_bytes());
     let mut cluster = json!({"server": entry.server, "certificate-authority-data": ca});
@@ -445,8 +445,7 @@ fn save(path: &Path, config: &Map<String, Value>) -> Result<()> {
     write_private(path, &yaml::to_string(&Value::Object(config.clone())))
 }
 
-/// The owner and group of a file or folder, where this process is root and can give others to them. So what root makes in a user's home is the
-/// user's.
+/// The owner and group of a path, if this process is root. Root gives new files in a user's home to that user.
 #[cfg(unix)]
 fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
     use std::os::unix::fs::MetadataExt as _;
@@ -456,7 +455,7 @@ fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
     Some((Some(found.uid()), Some(found.gid())))
 }
 
-/// Makes a folder and those that it is in. Each belongs to whom the one above it belongs.
+/// Creates a folder and its parents. Each gets the owner of its parent.
 fn make_folder(folder: &Path) -> std::io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = folder.ancestors().take_while(is_missing).collect();
@@ -472,18 +471,18 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file that only its owner may read, as a whole. It stays with its owner; a new one belongs to whom its folder belongs.
+/// Replaces a file that only its owner may read, as a whole. It stays with its owner; a new one gets its folder's owner.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let what = || format!("cannot write {}", path.display());
     if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         make_folder(folder).with_context(what)?;
     }
-    // A link stays a link: what it leads to is replaced.
+    // A link stays a link: the write replaces its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let mut unfinished = target.clone().into_os_string();
     unfinished.push(".coracle-unfinished");
     let unfinished = PathBuf::from(unfinished);
-    // What lies there is left of a process that was killed, or a link of another user: it is not written to.
+    // An existing file is a killed process's leftover or another user's link, so never write to it.
     let _ = fs::remove_file(&unfinished);
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
@@ -557,7 +556,7 @@ mod tests {
         use std::os::unix::fs::{MetadataExt as _, chown};
 
         if !rustix::process::geteuid().is_root() {
-            return; // nobody else can give files away
+            return; // only root can give files away
         }
         let folder = tempfile::tempdir().unwrap();
         let (home, own) = (folder.path().join("home"), folder.path().join("own"));

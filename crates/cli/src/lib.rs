@@ -1,7 +1,7 @@
 //! The command line: `coracle up`, `down`, `image`, `logs`, `version`.
 //!
-//! It is a program around the library: everything that it does to a cluster goes through the API.
-//! What reaches the terminal is one readable line an error, never a panic or a debug dump.
+//! It is a program around the library: everything that it does to a cluster goes through the API. Each error prints one
+//! readable line, never a panic or a debug dump.
 
 use std::process::ExitCode;
 
@@ -56,8 +56,8 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     code
 }
 
-/// Lets the process have as many files open as the system lets it have at most: connections of clients and files of guests are in it together, and
-/// the usual limit is for programs that use `select`.
+/// Raises the open-file limit to the hard limit. Client connections and guests' files share it, and the soft limit only suits programs that use
+/// `select`.
 #[cfg(unix)]
 fn allow_all_files() {
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -73,7 +73,7 @@ fn allow_all_files() {
 #[cfg(not(unix))]
 fn allow_all_files() {}
 
-/// One line: what failed, and why.
+/// Prints the failure and its cause on one line.
 fn fail(error: &anyhow::Error) -> ExitCode {
     let mut line = String::new();
     for cause in error.chain() {

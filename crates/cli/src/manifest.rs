@@ -14,7 +14,7 @@ use crate::connection::Connection;
 const DISCOVERY_WAIT: Duration = Duration::from_secs(3);
 const DISCOVERY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What was read.
+/// The objects and images read from the manifests.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
     /// The objects in order; a List counts as its items.
@@ -92,7 +92,7 @@ fn read_file(path: &Path, manifests: &mut Manifests) -> Result<()> {
             _ => bail!("{} has a document that is no object", path.display()),
         }
     }
-    // What can have no place in a cluster is said before one is started.
+    // Report unusable objects before a cluster starts.
     for object in manifests.objects[before..].iter().filter(|object| !is_custom(object)) {
         coracle::object_path(object).with_context(|| format!("cannot read {}", path.display()))?;
     }

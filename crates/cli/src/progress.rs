@@ -1,4 +1,4 @@
-//! How what was applied comes up: a line that changes on a terminal, a line a change elsewhere.
+//! Shows the progress of applied objects: a line that changes on a terminal, a line a change elsewhere.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::connection::Connection;
 use crate::terminal::{is_lively, say};
 
-/// How often the state is looked at.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// How long a state without any change is waited for before the user is told that it goes on without him waiting.
+/// How long `up` waits without progress before it stops waiting and tells the user.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Waits until every Deployment and Pod among the objects is ready, or nothing has changed for a minute.
@@ -128,7 +128,7 @@ async fn pods_of(connection: &Connection, owner: &Value) -> Result<Vec<Value>> {
     Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 
-/// What the containers of pods wait for, each reason once.
+/// The distinct waiting reasons of the pods' containers.
 fn waiting(pods: &[Value]) -> String {
     let mut reasons: Vec<&str> = Vec::new();
     for pod in pods {

@@ -1,4 +1,4 @@
-//! What reaches the terminal, and the program's own log.
+//! Terminal output, and the program's own log.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -22,19 +22,19 @@ pub(crate) fn table<const N: usize>(rows: &[[String; N]]) {
     }
 }
 
-/// Bytes for the user, on standard output; `false` when nobody reads them any more.
+/// Bytes for the user, on standard output; `false` when the reader is gone.
 pub(crate) fn write(bytes: &[u8]) -> bool {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).is_ok()
 }
 
-/// Something that the user should know and that is no answer, on standard error.
+/// A note for the user, on standard error.
 pub(crate) fn note(line: &str) {
     let mut out = std::io::stderr().lock();
     let _ = writeln!(out, "{line}");
 }
 
-/// What went wrong, on standard error.
+/// An error, on standard error.
 pub(crate) fn error(line: &str) {
     let mut out = std::io::stderr().lock();
     let _ = writeln!(out, "error: {line}");

@@ -59,7 +59,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
         || std::fs::canonicalize(one).is_ok_and(|one| std::fs::canonicalize(other).is_ok_and(|other| one == other))
 }
 
-/// The cluster that is to stop: the one that runs on the data directory; where the user named none, also one that the kubeconfig leads to.
+/// The cluster to stop: the one on the data directory. If the user named no directory, the kubeconfig's cluster also counts.
 async fn running(which: &Which, kubeconfig: &Path, data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
     let mut candidates: Vec<Entry> = connection::entry_of(data_dir)?.into_iter().collect();
     if which.data_dir.is_none() {
@@ -101,7 +101,7 @@ async fn delete(directory: &Path) -> Result<()> {
         if left == 0 || error.kind() == coracle::ErrorKind::Invalid {
             return Err(error.into());
         }
-        // A cluster that was killed has left what its containers wrote, each as a user of its own.
+        // A killed cluster has left its containers' files, which belong to other users.
         if !asked
             && let Some(socket) = docker_socket(&Docker::Auto)
             && directory.join("docker").exists()

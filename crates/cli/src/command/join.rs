@@ -12,7 +12,7 @@ use crate::connection;
 
 /// The longest token file that is read.
 const TOKEN_BYTES_MAX: u64 = 4096;
-/// Where a machine that joins serves the API when nobody says otherwise: the others have to reach it.
+/// The default address of a joining machine. Its peers must reach it.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6443);
 
 pub(crate) async fn run(join: Join) -> Result<()> {

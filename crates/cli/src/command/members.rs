@@ -1,4 +1,4 @@
-//! `coracle members`: who belongs to the cluster, how they stand, and who is to lead.
+//! `coracle members`: lists the members with their status, and changes their roles.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::connection::{self, Connection};
 use crate::terminal::{say, table};
 
 const PATH: &str = "/coracle/v1/members";
-/// How often, and how far apart, it is looked whether the other member leads.
+/// The number and interval of the checks whether the other member leads.
 const LOOKS: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -61,7 +61,7 @@ async fn list(which: &Which) -> Result<()> {
     Ok(())
 }
 
-/// What there is to say while members of two versions work together.
+/// The note to print while members of two versions work together.
 fn upgrade(members: &[Value], cluster: Option<u64>) -> Option<String> {
     let newest = members.iter().filter_map(|member| member["featureLevel"].as_u64()).max()?;
     let is_older = |member: &&Value| member["featureLevel"].as_u64().is_none_or(|level| level < newest);
@@ -160,7 +160,7 @@ async fn change(what: &str, id: u64, which: &Which, why: &str, is_done: impl Fn(
     let connection = connection::connect(which).await?;
     ask(&connection, what, id).await?;
     for _ in 0..LOOKS {
-        // Who is asked may be the one that stops.
+        // The answering member may be the one that stops.
         if let Ok(members) = read(&connection).await
             && members.iter().any(|member| member["id"] == id && is_done(member))
         {

@@ -1,4 +1,4 @@
-//! `coracle recover`: make a cluster of one survivor, and say what could be missing.
+//! `coracle recover`: make a cluster of one survivor, and report which writes may be lost.
 
 use anyhow::{Result, bail};
 

@@ -1,4 +1,4 @@
-//! `coracle settings`: what holds for the whole cluster, shown and changed.
+//! `coracle settings`: shows and changes the cluster-wide settings.
 
 use anyhow::Result;
 use http::Method;

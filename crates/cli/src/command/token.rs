@@ -1,4 +1,4 @@
-//! `coracle token`: what lets other machines join.
+//! `coracle token`: manages join tokens.
 
 use std::net::SocketAddr;
 
@@ -29,7 +29,7 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
         }
         TokenCommand::List { which } => list(&which).await,
         TokenCommand::Revoke { token, which } => {
-            // Of a whole token the id is enough, and no secret is put into an address.
+            // Send only the token's id, so that no secret appears in a URL.
             let id = id_of(&token);
             let path = format!("{PATH}?id={id}");
             connection::connect(&which).await?.json(Method::DELETE, &path, "application/json", &Value::Null).await?;

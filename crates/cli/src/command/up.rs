@@ -18,41 +18,41 @@ use crate::manifest::{self, Manifests};
 use crate::progress;
 use crate::terminal::{note, say};
 
-/// How often, and how far apart, a node port is looked at before it counts as closed.
+/// The number and interval of the checks before a node port counts as closed.
 const PORT_TRIES: u32 = 20;
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How this machine joins a cluster that others have.
 #[derive(Debug)]
 pub(super) struct Joining {
-    /// Where a member of it is.
+    /// The address of one of its members.
     pub(super) address: String,
     pub(super) token: String,
     /// Never vote.
     pub(super) worker: bool,
 }
 
-/// Where the API is served when nobody says otherwise.
+/// The default address of the API.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6443);
 /// Where Docker Engine listens unless `DOCKER_HOST` says otherwise.
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// How long a new member may take to get the cluster's state, and how long one that comes back waits for the others.
 const JOIN_WAIT: Duration = Duration::from_mins(10);
 const OTHERS_WAIT: Duration = Duration::from_hours(24 * 365);
-/// When it is said that a start takes its time.
+/// The time after which `up` reports a slow start.
 const SLOW: Duration = Duration::from_secs(3);
 /// How long the token lives that a start prints, in seconds.
 const INVITATION_SECONDS: u64 = 24 * 3600;
 /// Where the data directory has that token: it lets machines in, so that only the user may read it.
 const INVITATION: &str = "invitation.token";
-/// How often it is looked who the members are.
+/// The interval between checks of the member list.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(up: Up) -> Result<()> {
     run_as(up, None).await
 }
 
-/// The same for the founder of a cluster and for who joins one.
+/// Runs a founding or a joining member.
 pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     let manifests = manifest::read(&up.manifests)?;
     let data_dir = match (&up.which.data_dir, up.memory) {
@@ -89,7 +89,7 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     }
 }
 
-/// The cluster runs already: what is new is applied, and that is all.
+/// Only applies the manifests, because the cluster already runs.
 async fn on_running(entry: &Entry, connection: &Connection, manifests: &Manifests) -> Result<()> {
     say(&format!("The cluster runs already, at {}.", entry.server));
     import(connection, manifests).await?;
@@ -98,7 +98,7 @@ async fn on_running(entry: &Entry, connection: &Connection, manifests: &Manifest
     reach(connection, &entry.server, None).await
 }
 
-/// The member runs already, and misses others: it is told where one of them is.
+/// Gives a running member the address of a peer that it cannot find.
 async fn meet(connection: &Connection, address: &str) -> Result<()> {
     let path = format!("/coracle/v1/members/meet?address={address}");
     let (_, met) = connection.json(Method::POST, &path, "application/json", &Value::Null).await?;
@@ -106,7 +106,7 @@ async fn meet(connection: &Connection, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Leaves word in the data directory of where the API is served, for other commands.
+/// Records the API's address in the data directory, for other commands.
 fn write_server(directory: &Path, address: SocketAddr) -> Result<()> {
     let file = ServerFile { server: server_at(address), pid: std::process::id() };
     let path = directory.join("server.json");
@@ -125,7 +125,7 @@ fn server_at(address: SocketAddr) -> String {
     format!("https://{}", SocketAddr::new(host, address.port()))
 }
 
-/// Says whom a start waits for, and what helps where they are not found.
+/// Prints the members that a start waits for, and how to help it find them.
 fn say_whom_it_waits_for(data_dir: Option<&Path>) {
     let members = data_dir.map(coracle::last_members).and_then(Result::ok).unwrap_or_default();
     if members.is_empty() {
@@ -174,7 +174,7 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
         }
     }
     if last.is_some() {
-        // After a power failure the others may take their time, and until they are there nothing can be said.
+        // After a power failure the other members may start late, and this one needs them.
         builder = builder.start_timeout(OTHERS_WAIT);
     }
     if let Some(directory) = data_dir {
@@ -258,7 +258,7 @@ pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
     }
 }
 
-/// Says what does not work where the Engine cannot be used. Who did not ask for one misses none.
+/// Reports the effects of an unusable Engine. A missing Engine matters only if the user asked for one.
 #[cfg(unix)]
 fn say_without_docker(docker: &Docker, socket: &Path) {
     let Err(error) = std::os::unix::net::UnixStream::connect(socket) else { return };
@@ -364,7 +364,7 @@ async fn invite(connection: &Connection, id: u64, address: SocketAddr, data_dir:
     Ok(())
 }
 
-/// The token that a start prints: the one that an earlier start made, as long as it is valid, so that there are not as many as starts.
+/// The token that a start prints. It reuses an earlier start's valid token, so that tokens do not pile up.
 async fn invitation(connection: &Connection, data_dir: Option<&Path>) -> Result<String> {
     let file = data_dir.map(|directory| directory.join(INVITATION));
     if let Some(token) = file.as_ref().and_then(|file| fs::read_to_string(file).ok())
@@ -441,7 +441,7 @@ async fn import(connection: &Connection, manifests: &Manifests) -> Result<()> {
     Ok(())
 }
 
-/// Applies the objects in order, and says of each what became of it, as kubectl does.
+/// Applies the objects in order, and prints each result, as kubectl does.
 async fn apply(connection: &Connection, manifests: &Manifests) -> Result<()> {
     for object in &manifests.objects {
         let path = manifest::path(connection, object).await?;
@@ -483,7 +483,7 @@ async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     Ok(false)
 }
 
-/// Says how to reach what runs beside this server.
+/// Prints how to reach the workloads of this server.
 async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Path, &Written)>) -> Result<()> {
     let own = server.strip_prefix("https://").and_then(|address| address.parse::<SocketAddr>().ok());
     let host = own.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |own| own.ip());

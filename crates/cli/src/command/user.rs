@@ -1,4 +1,4 @@
-//! `coracle user add`: a kubeconfig for a teammate, with a certificate that says who he is.
+//! `coracle user add`: a kubeconfig for a teammate, with a certificate in that user's name.
 
 use std::path::PathBuf;
 
