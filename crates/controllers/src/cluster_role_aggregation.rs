@@ -1,4 +1,4 @@
-//! Puts ClusterRoles together out of others: `admin`, `edit` and `view` are the sums of what is labelled for them.
+//! Aggregates ClusterRoles: `admin`, `edit` and `view` are the sums of the roles labelled for them.
 //!
 //! Source: Kubernetes' clusterrole-aggregation controller.
 
@@ -46,7 +46,7 @@ fn aggregating(view: &View, _: &Object) -> Vec<ObjectKey> {
 fn sum(view: &View, role: &Value, key: &ObjectKey) -> Vec<Value> {
     let mut rules: Vec<Value> = Vec::new();
     for selector in role["aggregationRule"]["clusterRoleSelectors"].as_array().into_iter().flatten() {
-        // Validation has refused what is no selector.
+        // Validation has refused invalid selectors.
         let Ok(selector) = LabelSelector::from_value(selector) else { continue };
         let selected = view.list(&CLUSTER_ROLES, None).filter(|other| other.key() != key);
         for other in selected.filter(|other| selector.matches(&other.metadata().labels)) {

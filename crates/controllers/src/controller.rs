@@ -1,4 +1,4 @@
-//! What a controller is: the resources that wake it, and a function from a view and a key to actions.
+//! The controller interface: the resources that wake it, and a function from a view and a key to actions.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use coracle_base::Now;
 use coracle_store::View;
 use serde_json::Value;
 
-/// What a [`Watch`] is of.
+/// The subject of a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Watched {
     /// One resource.
     Resource(GroupResource),
-    /// Every resource there is, custom ones included: what the garbage collector and namespace deletion need.
+    /// Every resource, including custom ones, for the garbage collector and namespace deletion.
     Every,
 }
 
@@ -34,8 +34,7 @@ impl Watched {
 pub struct Watch {
     /// The resource.
     pub on: Watched,
-    /// From an object that changed (its new state, or the last one when it was deleted; called for both when they differ)
-    /// to the keys to reconcile.
+    /// Maps a changed object to the keys to reconcile. The manager calls it for the old and the new state when they differ.
     pub keys: fn(&View, &Object) -> Vec<ObjectKey>,
 }
 
@@ -50,7 +49,7 @@ impl Watch {
         Self { on: Watched::Every, keys }
     }
 
-    /// A watch of the controller's own kind: an object's key is what is reconciled.
+    /// A watch of the controller's own kind: it reconciles the changed object's key.
     pub fn own(resource: GroupResource) -> Self {
         Self::of(resource, |_, object| vec![object.key().clone()])
     }
@@ -73,7 +72,7 @@ pub enum Patch {
     Strategic(Value),
 }
 
-/// What a controller wants done. The engine turns each into a request.
+/// A write that a controller wants. The engine turns each into a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// POST an object; `key.name` is empty where the value has a `generateName`.
@@ -140,7 +139,7 @@ impl Action {
         }
     }
 
-    /// What the action does.
+    /// The action's verb.
     pub fn verb(&self) -> Verb {
         match self {
             Self::Create { .. } => Verb::Create,
@@ -153,7 +152,7 @@ impl Action {
     }
 }
 
-/// An Event's write as a request: what [`Action::Event`] becomes when the recorder lets it through.
+/// The write that an [`Action::Event`] becomes when the recorder accepts it.
 impl From<EventWrite> for Action {
     fn from(write: EventWrite) -> Self {
         match write {
@@ -169,7 +168,7 @@ impl From<EventWrite> for Action {
     }
 }
 
-/// What an [`Action`] does.
+/// The verb of an [`Action`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Verb {
@@ -184,7 +183,7 @@ pub enum Verb {
 /// An action that the API server refused.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
-    /// What was tried.
+    /// The verb of the failed action.
     pub verb: Verb,
     /// On which object; without a name where it was to be generated.
     pub target: ObjectKey,
@@ -192,15 +191,15 @@ pub struct Failure {
     pub status: Status,
 }
 
-/// What came of one reconcile.
+/// The result of one reconcile.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// What to do, in order. A key is not reconciled again until all of them are settled; at most 100 are taken at a time.
+    /// The actions, in order. A key is not reconciled again until all of them are settled; at most 100 are taken at a time.
     pub actions: Vec<Action>,
     /// Reconcile again after this time even if nothing changes.
     pub requeue_after: Option<Duration>,
-    /// Not again before this time whatever changes, so that a costly reconcile takes many changes at once.
-    /// A failure and a cut at 100 actions ignore it.
+    /// The least time until the next reconcile, so that a costly one takes many changes at once. A failure and a cut at
+    /// 100 actions ignore it.
     pub rest: Duration,
 }
 
@@ -210,7 +209,7 @@ impl From<Vec<Action>> for Outcome {
     }
 }
 
-/// What a reconcile reads.
+/// The inputs of a reconcile.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
     /// The state.
@@ -219,28 +218,28 @@ pub struct Context<'a> {
     pub now: Now,
 }
 
-/// A controller: a name, what wakes it, and a pure function.
+/// A controller: a name, its watches, and a pure function.
 pub trait Controller: fmt::Debug + Send {
     /// The name, as in `deployment-controller`: the user is `system:controller:<name>`, and events name it as their source.
     fn name(&self) -> &'static str;
 
-    /// What wakes it. The first watch is of its own kind.
+    /// The watches that wake it. The first watch is of its own kind.
     fn watches(&self) -> Vec<Watch>;
 
     /// Decides for one key; the object may be gone. `&mut self` is for state that may be lost with the leader.
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome;
 
-    /// Is told what was refused of the key's last actions, before the key is reconciled again: to report it
-    /// (`FailedCreate`), or to choose another way (a name that is taken).
+    /// Takes the refusals of the key's last actions, before its next reconcile. The controller may report them
+    /// (`FailedCreate`) or choose another way, such as another name.
     fn refused(&mut self, _key: &ObjectKey, _failures: &[Failure]) {}
 
-    /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be half changed. A controller that
-    /// remembers something of each key implements this method; what it remembers of others is untouched by a reconcile.
+    /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be half changed. A controller with
+    /// per-key state implements this method. A reconcile must not touch the state of other keys.
     fn forget(&mut self, _key: &ObjectKey) {}
 
-    /// A node's agent was heard of. Only node lifecycle listens.
+    /// Takes a node's heartbeat. Only node lifecycle listens.
     fn heartbeat(&mut self, _node: &str, _now: Now) {}
 
-    /// The machine slept, or its clock was set: what it did not hear meanwhile counts as not missed.
+    /// The machine slept, or its clock was set: heartbeats during that time do not count as missed.
     fn clock_jumped(&mut self, _now: Now) {}
 }

@@ -1,8 +1,7 @@
 //! Deployments: ReplicaSets that are rolled from one template to the next.
 //!
-//! A reconcile looks at the deployment and its sets, moves the rollout one step (never more: the next step depends on what
-//! becomes of this one), and says where it stands.
-//! The rules are those of <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
+//! A reconcile moves the rollout one step and reports its status. It never takes two, because the next step depends on
+//! this one's result. The rules are those of <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
 
 use std::sync::Arc;
 
@@ -61,7 +60,7 @@ fn deployments_of_set(view: &View, set: &Object) -> Vec<ObjectKey> {
     if set.metadata().labels.is_empty() { Vec::new() } else { selecting(view, &DEPLOYMENTS, set) }
 }
 
-/// Only `Recreate` waits for pods; every other strategy goes by what the sets say.
+/// Only `Recreate` waits for pods; every other strategy uses the sets' status.
 fn recreating_deployment_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let recreating = || {
         let set = view.by_uid(&pod.metadata().controller()?.uid)?;
@@ -221,7 +220,7 @@ impl<'a> Rollout<'a> {
         (0..self.sets.len()).filter(move |index| Some(*index) != new)
     }
 
-    /// The pods that all sets are to have.
+    /// The desired pods of all sets together.
     fn total(&self) -> i64 {
         self.sets.iter().map(|set| set.target).sum()
     }

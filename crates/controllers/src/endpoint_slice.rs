@@ -76,13 +76,13 @@ struct Slice {
     endpoints: Vec<Value>,
 }
 
-/// What is to become of a service's slices.
+/// The planned changes to a Service's slices.
 #[derive(Default)]
 struct Changes {
     updates: Vec<Action>,
     /// Ports and endpoints of slices that are not there yet.
     new: Vec<(Vec<Value>, Vec<Value>)>,
-    /// Slices that nobody needs as they are.
+    /// The slices that are no longer needed.
     surplus: Vec<Slice>,
 }
 
@@ -101,7 +101,7 @@ impl Plan<'_> {
             endpoints.push(self.endpoint(entry));
         }
         if groups.is_empty() {
-            // A slice without endpoints says that the service is known and has nobody.
+            // A slice without endpoints says that the service is known and has no pods.
             groups.insert("[]".into(), (Vec::new(), Vec::new()));
         }
         let mut existing = self.existing();
@@ -113,7 +113,7 @@ impl Plan<'_> {
             self.place(&ports, endpoints, of_group, &mut changes);
         }
         changes.surplus.append(&mut existing);
-        // What is to go becomes what is to come: so nobody sees an empty slice beside a new one, or none at all.
+        // Reuses surplus slices as new ones, so that no client sees an empty slice beside a new one, or none at all.
         let mut surplus = changes.surplus.into_iter();
         let mut actions = changes.updates;
         for (ports, endpoints) in changes.new {
@@ -152,7 +152,7 @@ impl Plan<'_> {
             let room = SLICE_MAX.saturating_sub(slice.endpoints.len());
             slice.endpoints.extend(rest.by_ref().take(room));
         }
-        // One is kept, even if it is empty.
+        // One slice is kept, even if it is empty.
         let mut keeps_none = slices.iter().all(|slice| slice.endpoints.is_empty()) && rest.peek().is_none();
         if slices.is_empty() && keeps_none {
             changes.new.push((ports.to_vec(), Vec::new()));
@@ -243,7 +243,7 @@ impl Plan<'_> {
         endpoint
     }
 
-    /// Says for whom an endpoint is meant first, where `trafficDistribution` asks for that.
+    /// Adds an endpoint's topology hints, if `trafficDistribution` asks for them.
     fn hint(&self, endpoint: &mut Value) {
         let wanted = text(&self.value["spec"]["trafficDistribution"]);
         let named = |value: &Value| value.as_str().map(|name| json!([{ "name": name }]));

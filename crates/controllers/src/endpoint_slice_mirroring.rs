@@ -1,4 +1,4 @@
-//! EndpointSlices out of Endpoints that a user writes, for Services without a selector: whoever reads slices finds them too.
+//! EndpointSlices out of Endpoints that a user writes, for Services without a selector: readers of slices find them too.
 //!
 //! Source of the rules: Kubernetes' endpointslicemirroring controller.
 
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::object::{controller_reference, delete, list, patch, read, text, value_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How many addresses of one set of ports are mirrored: Kubernetes' default, and what a slice may hold.
+/// How many addresses of one set of ports are mirrored: Kubernetes' default, and a slice's capacity.
 const ENDPOINTS_MAX: usize = 1000;
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -66,7 +66,7 @@ impl Controller for EndpointSliceMirroringController {
                     None => new.push((family, ports, endpoints)),
                 }
             }
-            // A slice that nobody needs becomes a new one of its family: so an address is never in two of them.
+            // Reuses a surplus slice of the same family, so that an address is never in two slices.
             for (family, ports, endpoints) in new {
                 let spare = existing.iter().position(|(_, slice)| text(&slice["addressType"]) == family);
                 match spare.map(|index| existing.remove(index)) {

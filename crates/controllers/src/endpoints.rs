@@ -41,7 +41,7 @@ impl Controller for EndpointsController {
         let current = read(context.view, &endpoints);
         let service = read(context.view, key).filter(|(object, _)| object.metadata().deletion_timestamp.is_none());
         let Some((object, value)) = service else {
-            // What a user wrote for a service that never was stays.
+            // A user's own Endpoints stay, even without a Service.
             let ours = current.filter(|(object, _)| is_ours(object));
             return ours.map(|(object, _)| delete(&object, None)).into_iter().collect::<Vec<_>>().into();
         };

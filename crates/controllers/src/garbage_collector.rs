@@ -48,8 +48,7 @@ impl Controller for GarbageCollector {
     }
 }
 
-/// Who must be looked at after a change: the object itself; its dependents, once it is gone;
-/// and its owners that wait for it.
+/// The objects to check after a change: the object itself; its dependents, once it is gone; and its owners that wait for it.
 fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     let metadata = object.metadata();
     let mut keys = Vec::new();
@@ -67,20 +66,20 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     keys
 }
 
-/// What an owner reference leads to.
+/// The state of a referenced owner.
 enum Owner {
-    /// It is there, and stays.
+    /// The owner exists and stays.
     Solid,
     /// There is no such object (any more), or it may not own this one.
     Gone,
-    /// It is there and waits for its dependents to go.
+    /// The owner waits for the deletion of its dependents.
     Waiting,
 }
 
 fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owner {
     let Some(owner) = view.by_uid(&reference.uid) else { return Owner::Gone };
     if dependent.key().namespace.is_empty() && !owner.key().namespace.is_empty() {
-        // A cluster-scoped object cannot be owned from within a namespace: nobody knows what was meant, so it stays.
+        // A cluster-scoped object cannot be owned from within a namespace: the intent is unclear, so the object stays.
         return Owner::Solid;
     }
     let reachable = owner.key().namespace.is_empty() || owner.key().namespace == dependent.key().namespace;
@@ -131,7 +130,7 @@ fn collect(view: &View, object: &Arc<Object>) -> Vec<Action> {
     actions
 }
 
-/// An owner in another namespace is no owner; people should hear of it.
+/// Warns of an owner in another namespace, which does not count.
 fn complain(view: &View, object: &Object, reference: &OwnerReference) -> Option<Action> {
     let owner = view.by_uid(&reference.uid)?;
     let (theirs, own) = (&owner.key().namespace, &object.key().namespace);
@@ -171,8 +170,8 @@ fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
     if view.owned_by(uid).any(blocks) { Vec::new() } else { vec![without_finalizer(owner, FOREGROUND)] }
 }
 
-/// The owners that are to go after an object, those of these owners, and so on. Where one of them is the object's dependent too, the two
-/// are part of a circle: neither waits for the other, or both would stay for ever.
+/// The owners that wait for an object's deletion, transitively. An owner that is also the object's dependent forms a cycle. Then neither
+/// waits for the other, or both would stay for ever.
 fn waiting_for(view: &View, object: &Object) -> BTreeSet<Uid> {
     let mut waiting = BTreeSet::new();
     let owners = |object: &Object| -> Vec<Uid> {

@@ -1,10 +1,10 @@
 //! All controllers behind one door: changes in, actions out, and never two reconciles of a key at once.
 //!
-//! The manager does not carry actions out: the engine does, and tells what came of them.
+//! The engine executes the actions and reports their results to the manager.
 //!
 //! A controller that panics on one object loses that object and nothing else. The object gets an Event, and the controller tries again
-//! as after a failure, with a back-off. State stays sound: a reconcile has the view as a value, changes only what its controller
-//! remembers of the key, and that is dropped ([`Controller::forget`]).
+//! as after a failure, with a back-off. State stays sound, because a reconcile changes only its controller's state for that key, which
+//! the manager drops ([`Controller::forget`]).
 
 use std::collections::BTreeMap;
 
@@ -24,14 +24,14 @@ const OBJECTS_PER_SLICE: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkId(pub u64);
 
-/// What one reconcile wants done.
+/// The actions of one reconcile.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Work {
     /// To be given back to [`Manager::settled`].
     pub id: WorkId,
-    /// Who wants it: the user is `system:controller:<name>`.
+    /// The controller's name: the user is `system:controller:<name>`.
     pub controller: &'static str,
-    /// What to do, in order; never empty.
+    /// The actions, in order; never empty.
     pub actions: Vec<Action>,
 }
 
@@ -48,9 +48,9 @@ struct InFlight {
 pub struct Manager {
     controllers: Vec<Box<dyn Controller>>,
     watches: Vec<(usize, Watch)>,
-    /// The places in `watches` of those that a resource is for, worked out when its first object changes.
+    /// For each resource, the indexes of its `watches`, computed at its first change.
     interested: BTreeMap<GroupResource, Vec<usize>>,
-    /// What of a resync is still to be looked at.
+    /// The remainder of a resync.
     sweep: Sweep,
     queue: Queue,
     in_flight: BTreeMap<WorkId, InFlight>,
@@ -95,7 +95,7 @@ impl Manager {
         }
     }
 
-    /// Asks for everything there is: what a new leader begins with. [`Self::next`] looks at it, a slice at a time.
+    /// Queues every object, as a new leader must. [`Self::next`] visits them one slice at a time.
     pub fn resync(&mut self, view: &View) {
         let wanted = |resource: &GroupResource| self.watches.iter().any(|(_, watch)| watch.on.includes(resource));
         self.sweep = Sweep::of(view.resources().into_iter().filter(wanted));
@@ -112,7 +112,7 @@ impl Manager {
         }
     }
 
-    /// The machine slept, or its clock was set: everything is reconciled anew, with deadlines from what is stored.
+    /// The machine slept, or its clock was set: everything is reconciled anew, with deadlines from the stored objects.
     pub fn clock_jumped(&mut self, view: &View, now: Now) {
         for controller in &mut self.controllers {
             controller.clock_jumped(now);
@@ -120,14 +120,14 @@ impl Manager {
         self.resync(view);
     }
 
-    /// A node's agent was heard of.
+    /// Takes a node's heartbeat.
     pub fn heartbeat(&mut self, node: &str, now: Now) {
         for controller in &mut self.controllers {
             controller.heartbeat(node, now);
         }
     }
 
-    /// Reconciles at most `budget` keys that are due and returns what they want done.
+    /// Reconciles at most `budget` keys that are due and returns their actions.
     pub fn next(&mut self, view: &View, now: Now, budget: usize) -> Vec<Work> {
         self.now = now.mono;
         self.sweep(view);
@@ -195,7 +195,7 @@ impl Manager {
         }
     }
 
-    /// Asks one watch for whom an object matters; whether it could say.
+    /// Asks one watch for an object's keys. Returns false if the watch panicked.
     fn ask(&mut self, view: &View, at: usize, object: &Object) -> bool {
         let (index, watch) = &self.watches[at];
         match caught(|| (watch.keys)(view, object)) {
@@ -214,7 +214,7 @@ impl Manager {
         }
     }
 
-    /// Asks again about the objects on which a watch panicked: the object, or what it was compared with, may be another by now.
+    /// Asks again about the objects on which a watch panicked: the object or the view may have changed since.
     fn ask_again(&mut self, view: &View, budget: usize) {
         for _ in 0..budget {
             let Some((at, key)) = self.unheard.pop(self.now) else { return };

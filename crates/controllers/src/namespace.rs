@@ -1,6 +1,6 @@
-//! Namespaces that are deleted: what is in them goes first, pods before all, then they go themselves.
+//! Deletes terminating namespaces: first their pods, then their other objects, then the namespace.
 //!
-//! It knows no kind: it deletes whatever the store has in the namespace.
+//! It knows no kind: it deletes every stored object in the namespace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ fn finalize(namespace: &Object) -> Action {
     Action::Update { key: namespace.key().clone(), subresource: Some("finalize"), object }
 }
 
-/// What a namespace has in it, up to a bound of objects to delete.
+/// The contents of a namespace, with a bounded list of objects to delete.
 #[derive(Debug)]
 struct Content {
     counts: BTreeMap<GroupResource, usize>,
@@ -103,7 +103,7 @@ impl Content {
             if count == 0 {
                 continue;
             }
-            // Nobody serves these: the leader removes them itself.
+            // The API does not serve these: the leader removes them itself.
             if resource != KEY_VALUES {
                 content.add(view.list(&resource, Some(namespace)));
             }

@@ -1,9 +1,8 @@
-//! Nodes that fall silent, and what a node's conditions mean for the pods on it.
+//! Silent nodes, and the effects of a node's conditions on its pods.
 //!
-//! Heartbeats are not objects: the engine calls [`Controller::heartbeat`], and only a transition is written. Who leads has heard
-//! of nobody at first, so every node gets a whole grace period from then, and again
-//! after the clock jumped. A node that is heard of again reports its own
-//! conditions; this controller never writes that one is ready.
+//! Heartbeats are not objects: the engine calls [`Controller::heartbeat`], and only a transition is written. A new leader has no
+//! heartbeats yet, so every node gets a whole grace period from then, and again after the clock jumped. A node that is heard of
+//! again reports its own conditions; this controller never writes that one is ready.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,10 +23,10 @@ const STARTUP_GRACE: Duration = Duration::from_mins(1);
 /// How far apart evictions of nodes are (0.1 nodes a second), and in a large cluster of which more than half is ill (0.01).
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL_ILL: Duration = Duration::from_secs(100);
-/// A cluster is ill when more than two nodes and this share of all are not ready; if it is no larger than this, none is evicted then.
+/// A cluster is unhealthy when more than two nodes, and this share of all, are not ready. A small unhealthy cluster evicts nothing.
 const ILL_PERCENT: usize = 55;
 const SMALL_CLUSTER: usize = 50;
-/// How many pods are marked at once, with an event each: what the manager takes.
+/// How many pods are marked at once, with an event each: this fits the manager's bound.
 const PODS_MAX: usize = 40;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -48,11 +47,11 @@ const OLD_LABELS: [(&str, &str); 2] =
 /// The node lifecycle controller.
 #[derive(Debug, Default)]
 pub struct NodeLifecycleController {
-    /// When each node was heard of last, or noticed first.
+    /// The time of each node's last heartbeat, or of its first appearance.
     heard: BTreeMap<String, Instant>,
-    /// What each node's Ready condition was at the last look.
+    /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
-    /// Nodes whose registration was told of.
+    /// Nodes whose registration was reported.
     registered: BTreeMap<String, Option<Uid>>,
     /// When the next node may be evicted.
     next_eviction: Instant,
@@ -137,12 +136,12 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// What was set concerns every node.
+/// The settings concern every node.
 fn all_nodes(view: &View, _settings: &Object) -> Vec<ObjectKey> {
     view.list(&NODES, None).map(|node| node.key().clone()).collect()
 }
 
-/// What the cluster's user has set.
+/// The cluster's settings.
 fn settings(view: &View) -> ClusterSettings {
     view.typed::<SettingsObject>(&ClusterSettings::key()).map_or_else(ClusterSettings::default, |object| object.spec)
 }
@@ -165,7 +164,7 @@ fn node_event(node: &Object, event_type: EventType, reason: &'static str, messag
     Action::Event(EventRecord::new(node.key(), node.metadata().uid.as_ref(), event_type, reason, message))
 }
 
-/// The conditions of a node that nobody hears of; `None` when they are unknown already.
+/// The conditions of a silent node; `None` when they are unknown already.
 fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_reported: bool) -> Option<Action> {
     let now = context.now.wall.rfc3339();
     let (reason, message) = if never_reported {
@@ -206,7 +205,7 @@ impl NodeLifecycleController {
         }
         let mostly_ill = ill > 2 && ill * 100 >= ILL_PERCENT * total;
         if ill == total || (mostly_ill && total <= SMALL_CLUSTER) {
-            // If nobody is left, the fault is rather here: pods stay where they are.
+            // If no node is ready, the fault is probably the leader's: pods stay where they are.
             return (false, Some(EVICTION_INTERVAL));
         }
         let now = context.now.mono;
@@ -218,7 +217,7 @@ impl NodeLifecycleController {
     }
 }
 
-/// The taint of a node that is not ready, or not heard of.
+/// The taint of a node that is not ready, or silent.
 fn silence_taint(node: &Value) -> Option<&'static str> {
     match condition_status(list(&node["status"]["conditions"]), "Ready") {
         "False" => Some(NOT_READY),

@@ -1,4 +1,4 @@
-//! Small things that every controller does with objects: owner references, conditions, and patches that say only what differs.
+//! Small things that every controller does with objects: owner references, conditions, and patches of the differences.
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ pub(crate) fn controller_key(object: &Object, resource: &GroupResource, kind: &s
     (reference.kind == kind).then(|| ObjectKey::new(resource.clone(), &object.key().namespace, &reference.name))
 }
 
-/// The keys of a namespace's objects whose `spec.selector` matches the labels: who may want to adopt an object without a controller.
+/// The possible adopters of an orphan: the objects of its namespace whose `spec.selector` matches its labels.
 pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) -> Vec<ObjectKey> {
     let labels = &orphan.metadata().labels;
     view.list(resource, Some(&orphan.key().namespace))
@@ -115,7 +115,7 @@ pub(crate) fn delete(object: &Object, propagation: Option<&'static str>) -> Acti
     }
 }
 
-/// A whole number of an object, or what it is without one.
+/// An integer field, or the default.
 pub(crate) fn number(value: &Value, default: i64) -> i64 {
     value.as_i64().unwrap_or(default)
 }

@@ -1,4 +1,4 @@
-//! What controllers read of a Pod: a narrow view, because a thousand pods are read at each change of their owner.
+//! The controllers' view of a Pod. It is narrow, because each change of an owner may read a thousand pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -114,7 +114,7 @@ fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializ
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// The condition `Ready`, of all: nobody here reads the others, and they would take up most of what is kept of a pod.
+/// Reads only the condition `Ready`. The others would take most of a cached pod's memory.
 fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Condition>, D::Error> {
     let conditions: Vec<Condition> = nullable(deserializer)?;
     Ok(conditions.into_iter().find(|condition| condition.r#type == "Ready"))
@@ -162,7 +162,7 @@ impl Pod {
     }
 }
 
-/// A pod: its object and what was read out of it.
+/// A pod: its object and its decoded view.
 #[derive(Clone, Debug)]
 pub(crate) struct PodEntry {
     pub(crate) object: Arc<Object>,

@@ -1,5 +1,4 @@
-//! Pods that nobody else removes: those of a node that is gone, those that go without ever having been placed,
-//! and ended ones beyond a number.
+//! Removes leftover pods: those of a deleted node, terminating pods without a node, and ended pods beyond a limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -120,7 +119,7 @@ fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
     pods.into_iter().flatten().map(|pod| pod.key().clone()).collect()
 }
 
-/// Deletes at once: nobody is there to end the pod gracefully.
+/// Deletes at once: no agent exists to end the pod gracefully.
 fn force(key: &ObjectKey, pod: Option<&Object>) -> Action {
     let uid = pod.and_then(|pod| pod.metadata().uid.clone());
     Action::Delete { key: key.clone(), uid, revision: None, propagation: None, grace_period: Some(0) }

@@ -56,7 +56,7 @@ impl Queue {
         self.backoffs.remove(slot);
     }
 
-    /// Holds a slot back until an instant, whoever asks.
+    /// Holds a slot back until an instant, even if it is added again.
     pub(crate) fn rest(&mut self, slot: Slot, until: Instant) {
         self.resting.set(slot, until);
     }
@@ -73,7 +73,7 @@ impl Queue {
         }
         let slot = self.ready.pop_front()?;
         self.queued.remove(&slot);
-        // What was asked for later is asked for anew by this reconcile, if it still matters.
+        // This reconcile asks for the delayed wake-up again if it still needs it.
         self.delayed.remove(&slot);
         Some(slot)
     }

@@ -1,4 +1,4 @@
-//! What a Service selects: the pods behind it and the ports on them, for Endpoints and EndpointSlices alike.
+//! The pods and ports that a Service selects, for Endpoints and EndpointSlices alike.
 
 use std::sync::Arc;
 

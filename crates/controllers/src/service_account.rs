@@ -1,4 +1,4 @@
-//! What every namespace must have before a pod can run in it: the ServiceAccount `default` and the cluster's root certificate.
+//! The objects that pods need in every namespace: the ServiceAccount `default` and the cluster's root certificate.
 
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS};
 use coracle_api::{Object, ObjectKey};
@@ -11,7 +11,7 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 const DEFAULT: &str = "default";
 const ROOT_CA: &str = "kube-root-ca.crt";
 const DESCRIPTION: &str = "kubernetes.io/description";
-/// What the ConfigMap says of itself, in Kubernetes' words.
+/// The ConfigMap's description, in Kubernetes' words.
 const ABOUT: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as \
     the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
 
@@ -82,7 +82,7 @@ impl Controller for RootCaPublisher {
         if value["data"] == data && value["metadata"]["annotations"][DESCRIPTION] == ABOUT {
             return Outcome::default();
         }
-        // Whatever else somebody wrote into it goes.
+        // The controller removes keys that other writers added.
         let mut wanted = data;
         for name in value["data"].as_object().into_iter().flatten().map(|(name, _)| name) {
             if name != "ca.crt" {

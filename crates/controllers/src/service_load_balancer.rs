@@ -1,7 +1,7 @@
-//! Services of type LoadBalancer: the nodes are the load balancer. Every node opens their ports, so their address is that of all nodes
-//! that are Ready, or with the policy Local of those that have an endpoint.
+//! Services of type LoadBalancer: the nodes are the load balancer. Every node opens their ports. A Service's addresses are those of
+//! all Ready nodes, or with the policy Local of the nodes with an endpoint.
 //!
-//! Of two services that want the same port the older has it, and the other has no address; who opens the ports says so in an Event.
+//! The older of two Services gets a contested port, and the other gets no address. The data plane reports that in an Event.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ impl Controller for ServiceLoadBalancerController {
         let before = list(&value["status"]["loadBalancer"]["ingress"]);
         let mut actions = Vec::new();
         if before != ingress.as_slice() {
-            // A merge patch keeps what it does not name.
+            // A merge patch keeps the fields that it does not name.
             let wanted = if ingress.is_empty() { json!({"ingress": null}) } else { balancer };
             actions.extend(patch_status(&object, &value, json!({ "loadBalancer": wanted })));
         }
@@ -57,7 +57,7 @@ impl Controller for ServiceLoadBalancerController {
     }
 }
 
-/// Whether the nodes are its load balancer: one with a class is somebody else's.
+/// Whether the nodes are its load balancer: one with a class is another controller's.
 fn is_ours(service: &Value) -> bool {
     service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
 }

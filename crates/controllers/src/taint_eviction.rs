@@ -86,7 +86,7 @@ fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
 
 const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
 
-/// When a pod must go: `None` for never, which is also what a toleration without seconds says.
+/// The time of a pod's eviction. `None` means never, as with a toleration without seconds.
 fn deadline(tolerations: &[Toleration], taints: &[Value], now: Timestamp) -> Option<Timestamp> {
     let mut earliest: Option<Timestamp> = None;
     for taint in taints.iter().filter(|taint| taint["effect"] == "NoExecute") {

@@ -39,7 +39,7 @@ pub(crate) struct World {
     pub(crate) store: Store,
     pub(crate) now: Now,
     uids: u64,
-    /// What was done, a line each.
+    /// The executed actions, a line each.
     pub(crate) log: String,
     /// Creates of this resource are refused with this message.
     pub(crate) refuse: Option<(GroupResource, &'static str)>,
@@ -187,7 +187,7 @@ impl World {
         }
     }
 
-    /// Removes an object, whatever it waits for.
+    /// Removes an object, ignoring its finalizers.
     pub(crate) fn remove(&mut self, key: &str) {
         self.commit(StoreWrite::Delete { key: key_of(key) });
     }
@@ -359,7 +359,7 @@ pub(crate) fn describe(action: &Action) -> String {
     }
 }
 
-/// Reconciles one key until nothing is left to do, and compares what was done.
+/// Reconciles one key until nothing is left to do, and compares the actions.
 #[track_caller]
 pub(crate) fn check(mut controller: impl Controller, key: &str, fixture: &str, expect: expect_test::Expect) -> World {
     let mut world = World::new(fixture);

@@ -202,7 +202,7 @@ fn history_with(set: &ReplicaSet) -> Option<String> {
     Some(history)
 }
 
-/// Whether any pod of the old sets may still run: what `Recreate` waits for.
+/// Whether any pod of the old sets may still run. `Recreate` waits for those.
 pub(super) fn runs(context: Context<'_>, set: &ReplicaSet) -> bool {
     let pods_of = |uid: &Uid| -> bool {
         let pods = context.view.owned_by(uid).filter(|object| object.key().resource == coracle_api::resources::PODS);

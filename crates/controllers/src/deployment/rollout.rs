@@ -5,8 +5,8 @@ use serde_json::Value;
 use super::{Rollout, revision};
 use crate::object::number;
 
-/// `maxSurge` and `maxUnavailable` as numbers of pods: a percentage of the first rounds up, of the second down,
-/// and at least one pod may be unavailable when none may be too many.
+/// `maxSurge` and `maxUnavailable` as numbers of pods. A percentage rounds up for the first and down for the second.
+/// Without surge, at least one pod may be unavailable.
 pub(super) fn fenceposts(deployment: &Value, replicas: i64) -> (i64, i64) {
     let strategy = &deployment["spec"]["strategy"];
     if strategy["type"] == "Recreate" {

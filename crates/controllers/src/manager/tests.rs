@@ -67,7 +67,7 @@ fn a_budget_and_a_hundred_actions_bound_a_step() {
     let works = manager.next(&world.view(), world.now, 1);
     assert_eq!((works.len(), works[0].actions.len()), (1, 100));
     assert_eq!(manager.next_wakeup(), Some(Instant::ZERO));
-    // What was cut off is asked for again.
+    // The manager queues the key again for the actions that it cut off.
     manager.next(&world.view(), world.now, 10);
     manager.settled(world.now, works[0].id, vec![Ok(()); 100]);
     assert_eq!(manager.next(&world.view(), world.now, 10).len(), 1);
@@ -158,7 +158,7 @@ fn a_watch_that_panics_on_an_object_is_asked_again_and_misses_nothing() {
     h.settle();
     assert_eq!((h.world.field("cm/a", "data.done"), h.world.field("cm/b", "data.done")), ("null".into(), "yes".into()));
     assert!(h.world.log.contains("event ConfigMap/a Warning ControllerPanicked fragile has a fault"));
-    // Nobody tells the manager of this change: what was missed is found by asking again.
+    // The manager does not observe this change, and finds it by retrying the watch.
     h.world.apply_line("cm/a data.watch=works");
     let (view, later) = (h.world.view(), h.world.now.after(Duration::from_millis(5)));
     assert_eq!(h.manager.next(&view, later, 10).len(), 1);

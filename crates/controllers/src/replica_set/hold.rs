@@ -1,4 +1,4 @@
-//! The back-off of a set whose pods fail as soon as they are there: a node that refuses them would be given new ones without end.
+//! The back-off of a set whose pods fail at once. Without it, a node that refuses them would get new pods without end.
 //!
 //! Kubernetes has this for DaemonSets and Jobs; the waits are a DaemonSet's.
 
@@ -9,13 +9,13 @@ use coracle_base::{Backoff, Instant, Now};
 
 use crate::pod::PodEntry;
 
-/// A pod that failed when it was no older than this failed at once: whatever ran in it, the next one will do no better.
+/// A pod that fails within this age counts as failing at once. Its replacement would probably fail too.
 const AT_ONCE: Duration = Duration::from_mins(1);
 /// The first pod that fails at once is replaced at once, the next ones after these waits.
 const INITIAL: Duration = Duration::from_secs(1);
 const MAX: Duration = Duration::from_mins(15);
 
-/// What is remembered of pods that failed at once. It may be lost: then the waits begin anew.
+/// The record of pods that failed at once. It may be lost: then the waits begin anew.
 #[derive(Debug, Default)]
 pub(super) struct Hold {
     /// The set's generation: another template, or another number of pods, is tried without a wait.
