@@ -1,7 +1,7 @@
 //! The audit log on disk: a line an event, in files of a bounded size and number.
 //!
-//! What is written is `coracle-apiserver`'s business. Events wait in a queue for the log's thread; when it is full requests wait for
-//! it, so that none goes by unseen. The ends of streams, which nobody waits for, are counted when they find no room.
+//! `coracle-apiserver` decides the content. Events wait in a queue for the log's thread. Requests wait while the queue is full, so
+//! the log misses none. The end of a stream cannot wait, and is only counted when the queue is full.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -19,14 +19,13 @@ const FILE_BYTES: u64 = 100 << 20;
 /// How many older files are kept.
 const OLDER_FILES: usize = 10;
 
-/// Where requests over HTTP are written down: who did what, when, and how it ended, as `audit.k8s.io/v1` Events, one JSON object a line.
+/// Options of the audit log, which records HTTP requests as `audit.k8s.io/v1` Events, one JSON object a line.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct AuditOptions {
     /// The file. Older ones are beside it, `FILE.1` the newest of them.
     pub file: PathBuf,
-    /// A `Policy` of `audit.k8s.io/v1`, YAML or JSON: what is recorded of which request. Without one it is the metadata of every request
-    /// (no bodies, so no Secrets).
+    /// A `Policy` of `audit.k8s.io/v1`, as YAML or JSON. Without one the log has the metadata of every request (no bodies, so no Secrets).
     pub policy: Option<String>,
     /// How many bytes the file has before the next one is begun.
     pub file_bytes: u64,
@@ -77,7 +76,7 @@ impl AuditLog {
         }
     }
 
-    /// The same where nobody can wait.
+    /// Queues a line for a caller that cannot wait.
     pub(crate) fn write_now(&self, line: Option<String>) {
         if let Some(line) = line
             && self.lines.try_send(line).is_err()
@@ -137,7 +136,7 @@ fn older(path: &Path, number: usize) -> PathBuf {
     name.into()
 }
 
-/// A file that only this user may read, as it may hold what is in Secrets.
+/// Opens a file that only this user may read, because it may hold the data of Secrets.
 fn append(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.append(true).create(true);

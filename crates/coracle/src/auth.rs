@@ -1,4 +1,4 @@
-//! Who asks: bearer tokens to users. The administrator's token is a random text; ServiceAccounts have signed ones.
+//! Authentication: maps bearer tokens to users. The administrator's token is a random text; ServiceAccounts have signed ones.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl Authenticator {
         self.tokens.push((Sha256::digest(token.as_bytes()).into(), user));
     }
 
-    /// The user of an `Authorization` header; nobody without one, and an error for a token that is not known.
+    /// The user of an `Authorization` header. A request without one is anonymous, and an unknown token is an error.
     pub(crate) fn user(&self, authorization: Option<&str>, view: &View, now: Timestamp) -> Result<UserInfo, Status> {
         let Some(token) = authorization.and_then(|text| text.strip_prefix("Bearer ")).map(str::trim) else {
             return Ok(UserInfo::anonymous());
@@ -49,7 +49,7 @@ impl Authenticator {
         Err(Status::failure(401, Some(Reason::Unauthorized), "Unauthorized"))
     }
 
-    /// Carries out what the API server asks of tokens.
+    /// Answers the API server's callouts about tokens.
     pub(crate) fn answer(&self, callout: Callout) -> Result<Value, Status> {
         match callout {
             Callout::SignToken { claims } => self.key.sign(&claims).map(Value::String).map_err(Status::internal),

@@ -1,4 +1,4 @@
-//! Backups of a cluster's state: saving one, what is in one, and a data directory that begins with it.
+//! Backups of a cluster's state: saving, inspecting and restoring.
 //!
 //! The file itself is `coracle_disk`'s.
 
@@ -20,10 +20,10 @@ use crate::identity::Identity;
 use crate::tls::random_token;
 use crate::{Error, ErrorKind};
 
-/// What the only member of a cluster that was restored is called.
+/// The id of a restored cluster's only member.
 const FIRST: MemberId = MemberId(1);
 
-/// What a backup holds. Everything in it was checked.
+/// A summary of a verified backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
@@ -33,7 +33,7 @@ pub struct BackupSummary {
     pub saved_at: String,
     /// The version of Coracle that saved it.
     pub version: String,
-    /// The file of keys that it is sealed with, where that was; none for a passphrase.
+    /// The original path of the key file that seals the backup; `None` for a passphrase.
     pub key_file: Option<PathBuf>,
     /// Which cluster: the uid of its namespace `kube-system`.
     pub cluster: String,
@@ -65,18 +65,18 @@ pub(crate) fn save(
     Ok(source.save(view.snapshot().into(), (index, term), cluster, saved_at, passphrase)?)
 }
 
-/// Says what is in a backup, and that all of it is whole.
+/// Verifies a whole backup and summarizes it.
 ///
 /// # Errors
 ///
-/// When the file cannot be read, is no backup, is of a newer version, is damaged or cut off, or the key does not open it.
+/// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open it.
 pub fn inspect_backup(file: &Path, key: &BackupKey) -> Result<BackupSummary, Error> {
     read(file, key).map(|(summary, ..)| summary)
 }
 
-/// Makes a data directory in which the cluster of a backup begins again with one member: with the same authority, tokens and objects,
-/// another incarnation, and a revision that no client has seen. The directory gets a key of its own, in `key_directory` or beside
-/// the data; it appears whole or not at all.
+/// Creates a data directory with a one-member cluster from a backup. The cluster keeps its authority, tokens and objects. It gets a
+/// new incarnation and a revision that no client has seen. The directory appears atomically and gets its own key, in `key_directory`
+/// or beside the data.
 ///
 /// # Errors
 ///

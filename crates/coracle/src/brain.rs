@@ -23,14 +23,14 @@ use crate::process::Process;
 
 pub(crate) use coracle_engine::Settled;
 
-/// How many inputs wait at most; who sends more waits.
+/// The capacity of the input queue. A sender waits while it is full.
 pub(crate) const INPUTS_MAX: usize = 8192;
 /// How many messages to other members wait for the disk at most: far more than while it works. Beyond it they are lost, as on a network.
 const HELD_MAX: usize = 4096;
-/// How many inputs are taken before the timer is looked at again.
+/// How many inputs the brain takes between two checks of the timer.
 const INPUTS_PER_ROUND: usize = 512;
 
-/// What the brain is sent.
+/// A message to the brain.
 #[derive(Debug)]
 pub(crate) enum Message {
     /// A transaction, and where its outcome goes.
@@ -43,11 +43,11 @@ pub(crate) enum Message {
     Answered(ActionId, Response),
     /// A node's agent is alive.
     Heartbeat(String),
-    /// What another member says.
+    /// A message from another member.
     Peer(MemberId, PeerMessage),
-    /// What was sent to another member lately may be lost.
+    /// Recent messages to this member may be lost.
     Unreachable(MemberId),
-    /// Another member has ended, as far as can be told.
+    /// Another member's process appears to have ended.
     Gone(MemberId),
     /// The whole state of another member.
     Snapshot(Box<SentSnapshot>),
@@ -55,7 +55,7 @@ pub(crate) enum Message {
     SnapshotReceived(MemberId, coracle_raft::Message, Box<Store>),
     /// This member's state is complete on another one, or did not get there.
     SnapshotSent(MemberId, bool),
-    /// Another member is to lead.
+    /// Transfers the leadership to this member.
     TransferLead(MemberId),
     /// This member is about to stop.
     HandOver,
@@ -120,7 +120,7 @@ pub(crate) struct Brain {
     pub(crate) waits: Waits,
 }
 
-/// What waits for an output of the control plane.
+/// The requests and messages that wait for an output of the control plane.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     proposals: BTreeMap<ProposalId, oneshot::Sender<Settled>>,
@@ -130,10 +130,9 @@ pub(crate) struct Waits {
     /// Messages that go out when this batch is durable, in order.
     messages: VecDeque<(PersistId, MemberId, PeerMessage)>,
     durable: Option<PersistId>,
-    /// What this member is told next: that messages did not go out.
+    /// Inputs for the next step, which report unsent messages.
     lost: Vec<Input>,
-    /// The revision at which the list of members was last looked at, with the group then, and whether the group was once this member was up
-    /// to date.
+    /// The revision and Raft group at the last check of the member list. `placed`: the group was checked after this member caught up.
     listed: Option<(Revision, Membership)>,
     placed: bool,
 }
@@ -162,13 +161,13 @@ impl Brain {
                         let Ok(message) = self.inputs.try_recv() else { break };
                         self.take(message);
                     }
-                    // What goes to other members is carried on this thread.
+                    // The tasks that send to other members run on this thread.
                     tokio::task::yield_now().await;
                 }
             }
         }
         self.peers.leave(self.id);
-        // Nobody reads it any more: who waits for room in it, the log's threads among them, goes on.
+        // Closing the queue releases blocked senders, including the log's threads.
         self.inputs.close();
         if let Disk::File(wal) = self.disk {
             // It blocks until everything is written.
@@ -181,7 +180,7 @@ impl Brain {
         let clock = self.clock;
         let timer = async {
             match due {
-                // Work that was cut into slices: others on this runtime get their turn first.
+                // The work was sliced, so other tasks on this runtime get their turn first.
                 Some(due) if due <= clock.now().mono => tokio::task::yield_now().await,
                 Some(due) => clock.sleep_until(due).await,
                 None => std::future::pending().await,
@@ -224,7 +223,7 @@ impl Brain {
             Message::TransferLead(to) => Input::TransferLead(to),
             Message::HandOver => Input::HandOver,
             Message::Status(reply) => {
-                // Whoever asked may be gone.
+                // The caller may be gone.
                 let _ = reply.send(self.plane.status());
                 return;
             }
@@ -268,10 +267,10 @@ impl Brain {
         }
     }
 
-    /// The new view, before anybody is told that his write is in it.
+    /// Publishes the new view before any client learns that its write succeeded.
     ///
-    /// After a start the log is applied as far as it is known to be committed, and the rest only once a leader was heard of: before
-    /// that a view may lack writes that were acknowledged, and nobody sees it.
+    /// After a start the member applies the log up to the known commit index, and the rest once it hears a leader. Until then the
+    /// view may lack acknowledged writes, so it stays unpublished.
     fn publish(&mut self) {
         let (listed, group) = (self.plane.view().last_change(&MEMBERS), self.plane.membership());
         if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
@@ -297,7 +296,7 @@ impl Brain {
         });
     }
 
-    /// Carries an output out; a batch that is durable at once, because nothing is kept on a disk, comes back.
+    /// Executes an output. Returns the id of a batch that is durable at once, because the member has no disk.
     fn carry_out(&mut self, output: Output) -> Option<PersistId> {
         match output {
             Output::Persist(id, batch) => match &self.disk {
@@ -324,7 +323,7 @@ impl Brain {
             }
             Output::SaveSnapshot { index, term, view } => self.save_snapshot(index, term, view),
             Output::Send { to, message, after } => match after.filter(|after| self.waits.durable < Some(*after)) {
-                // Those of a leader do not wait, and nobody else needs to hear that they are lost.
+                // A leader's messages are never held, and only a leader needs to learn of a loss.
                 Some(_) if self.waits.messages.len() >= HELD_MAX => {}
                 Some(after) => self.waits.messages.push_back((after, to, message)),
                 None => self.send(to, message),
@@ -358,7 +357,7 @@ impl Brain {
         }
     }
 
-    /// Everything up to a batch is durable: what waited for it goes out.
+    /// Sends the messages that waited for batches up to this one.
     fn send_until(&mut self, id: PersistId) {
         self.waits.durable = self.waits.durable.max(Some(id));
         while self.waits.messages.front().is_some_and(|(after, _, _)| *after <= id) {
@@ -369,7 +368,7 @@ impl Brain {
     }
 
     fn send(&mut self, to: MemberId, message: PeerMessage) {
-        // Of transactions that never left it is certain that nobody has them.
+        // A transaction that never left has certainly reached no leader.
         let forwarded = match &message {
             PeerMessage::Forward { boot, transactions, .. } => {
                 Some((*boot, transactions.iter().map(|(number, _)| *number).collect()))
@@ -425,7 +424,7 @@ impl Brain {
         });
     }
 
-    /// A whole state came: it is made durable and read elsewhere than here.
+    /// Takes a complete snapshot. Another thread syncs and decodes it.
     fn receive(&self, snapshot: SentSnapshot) {
         let SentSnapshot { from, message, mark, state } = snapshot;
         let target = match &self.disk {

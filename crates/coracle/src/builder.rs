@@ -18,22 +18,22 @@ use crate::{Cluster, Error, start};
 mod capacity;
 mod version;
 
-/// Which clock a cluster goes by.
+/// The clock of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClusterClock {
     /// The machine's.
     #[default]
     System,
-    /// tokio's: everything runs inline on the caller's current_thread runtime, and with a paused clock
-    /// (`#[tokio::test(start_paused = true)]`) an hour passes as soon as nothing is left to do in it.
+    /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused clock
+    /// (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
     ///
     /// Such a cluster is in memory and has no socket, because a disk and a network know no virtual time. Its wall clock begins
     /// at 2026-01-01T00:00:00Z.
     ///
     /// With `nodes(1)` it runs WebAssembly pods, too: guests share the caller's runtime, sleep on its clock, and draw from the seed.
-    /// Their instructions take time, ten million a second, so that one that spins can be probed, limited and ended: an hour of
-    /// spinning is simulated in minutes, an hour of anything else in milliseconds.
+    /// They run ten million instructions a second, so the node can probe, limit and stop a spinning guest. An hour of spinning takes
+    /// minutes, and an idle hour takes milliseconds.
     Virtual,
 }
 
@@ -89,19 +89,17 @@ pub struct ClusterBuilder {
 }
 
 impl ClusterBuilder {
-    /// How many members the cluster has, all of them in this process: 1, or an odd number up to 7, which survives the loss of less than
-    /// half of them ([`Cluster::member`] stops and starts them). Each has a log, an API server and a node of its own; where the cluster
-    /// listens, the others do so at the ports behind the first one's. For trying things out and for tests: it survives no loss of
-    /// the machine.
+    /// The number of members in this process: 1, 3, 5 or 7. The cluster works while a majority runs ([`Cluster::member`] stops and
+    /// starts them). Each member has its own log, API server and node. In a listening cluster they use consecutive ports. This is for
+    /// trials and tests: the cluster does not survive the loss of the machine.
     #[must_use]
     pub fn members(mut self, members: u64) -> Self {
         self.members = Some(members);
         self
     }
 
-    /// Joins the cluster that a member at this address (`HOST:PORT`) belongs to, with a token that any of its members gives: this
-    /// process becomes one more member of it, on this machine. It needs a directory of its own and an address at which the others reach
-    /// it ([`Self::data_dir`], [`Self::listen`]).
+    /// Joins the cluster of the member at this address (`HOST:PORT`), with a token from any member. It needs a directory of its own and
+    /// an address at which the others reach it ([`Self::data_dir`], [`Self::listen`]).
     ///
     /// A directory that is a member's already is that member again. It then also looks for the other members at the address, which helps where
     /// all of them have moved; the token may be empty.
@@ -136,24 +134,24 @@ impl ClusterBuilder {
         self
     }
 
-    /// How long pods that say nothing of it stay bound to a node that is gone, up to a day; 300 seconds by default, as in Kubernetes. It
-    /// is a setting of the whole cluster, and stays; it goes into new pods.
+    /// How long pods without their own toleration stay bound to a lost node: up to a day, and 300 seconds by default, as in Kubernetes.
+    /// The setting is persistent and applies to new pods in the whole cluster.
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
         self.cluster_settings.insert("podTolerationSeconds".into(), toleration.as_secs().into());
         self
     }
 
-    /// Refuses `externalIPs` that a Service has not had before, as the admission plugin `DenyServiceExternalIPs` of Kubernetes does: whoever may
-    /// write Services could take the traffic of any address otherwise. It is a setting of the whole cluster, and stays.
+    /// Refuses new `externalIPs` of Services, like Kubernetes' admission plugin `DenyServiceExternalIPs`. Otherwise a writer of Services can
+    /// take the traffic of any address. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
         self.cluster_settings.insert("denyServiceExternalIPs".into(), deny.into());
         self
     }
 
-    /// Goes by the timings of a wired network: members notice within 200 to 350 ms that nobody leads, instead of 600 to 1,200 ms, and
-    /// hear of the leader every 50 ms. All members of a cluster should go by the same.
+    /// Uses the timings of a wired network. The leader sends heartbeats every 50 ms, and the election timeout is 200 to 350 ms
+    /// instead of 600 to 1,200 ms. All members should use the same timings.
     #[must_use]
     pub fn lan(mut self) -> Self {
         self.lan = true;
@@ -168,24 +166,24 @@ impl ClusterBuilder {
         self
     }
 
-    /// How many nodes that run pods this process has: 1, or 0 for an API server, controllers and perhaps fake nodes alone.
-    /// The default is 1, and 0 under virtual time, whose tests mostly want fake nodes; there a node has four cores and 8 GiB unless
-    /// [`Self::node_capacity`] says otherwise, whatever the machine has.
+    /// The number of real nodes in this process: 1, or 0 for only the control plane and fake nodes. The default is 1, and 0 under
+    /// virtual time. Under virtual time a node has four cores and 8 GiB on any machine, unless [`Self::node_capacity`] changes
+    /// that.
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = Some(nodes);
         self
     }
 
-    /// How many fake nodes there are beside: they are kept Ready and run their pods at once, as data.
+    /// The number of additional fake nodes. They stay Ready and only pretend to run their pods.
     #[must_use]
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
         self.fake_nodes = nodes;
         self
     }
 
-    /// How containers of an image behave on fake nodes, by the name that pods call it: that they end after a while, cannot be
-    /// pulled, or take their time to be ready. Without a script they start at once and run until they are stopped.
+    /// Scripts the containers of an image on fake nodes: they may exit, fail to pull, or become ready late. Without a script
+    /// they start at once and run until they are stopped.
     #[must_use]
     pub fn script(mut self, image: impl Into<String>, script: Script) -> Self {
         self.scripts.insert(image.into(), script);
@@ -209,8 +207,8 @@ impl ClusterBuilder {
 
     /// Puts the key to a new data directory's contents into this directory instead of beside the data.
     ///
-    /// The log, snapshots, nodes' checkpoints and private keys are sealed with it (AES-256-GCM): a copy of the data directory alone tells
-    /// nothing, and without the key the data cannot be read. Container logs and images are not sealed.
+    /// The key seals the log, snapshots, node checkpoints and private keys (AES-256-GCM). A copy of the data directory alone is
+    /// unreadable. Container logs and images are not sealed.
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.key_dir = Some(directory.into());
@@ -224,7 +222,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Which clock the cluster goes by.
+    /// Sets the cluster's clock.
     #[must_use]
     pub fn clock(mut self, clock: ClusterClock) -> Self {
         self.clock = clock;
@@ -273,16 +271,16 @@ impl ClusterBuilder {
         self
     }
 
-    /// Asks this resolver for names outside the cluster, and others that are named so, instead of the machine's own.
+    /// Adds a resolver for names outside the cluster. Such resolvers replace the machine's own.
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
         self.dns_upstreams.push(resolver);
         self
     }
 
-    /// Leads this machine and its containers to Services and pods by their addresses, where the process may change the network (Linux, root)
-    /// or has a helper that may (`host_network_helper`): by one nftables table and two routes of its own, which go with the cluster. One process
-    /// of a machine can. Nodes have a condition `coracle.dev/HostNetwork` that says how it is.
+    /// Routes this machine and its containers to the addresses of Services and pods. That needs Linux, and root or a helper
+    /// (`host_network_helper`). The cluster installs one nftables table and two routes, and removes them when it stops. Only one process of a
+    /// machine can do so. The node condition `coracle.dev/HostNetwork` shows the state.
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.host_network = true;
@@ -303,35 +301,35 @@ impl ClusterBuilder {
         self
     }
 
-    /// Gives the OpenAPI documents, and with them `kubectl explain`, descriptions of types and fields: a text in the form of
-    /// [`coracle_api::openapi::DescriptionTable`], asked for when a client first reads such a document. Without it they have
-    /// none, because the texts of all kinds are a megabyte that few programs need.
+    /// Gives the OpenAPI documents, and with them `kubectl explain`, descriptions of types and fields. The text has the form
+    /// of [`coracle_api::openapi::DescriptionTable`]. The server calls the function when a client first reads such a
+    /// document. Without it they have none, because the texts of all kinds are a megabyte that few programs need.
     #[must_use]
     pub fn descriptions(mut self, text: fn() -> String) -> Self {
         self.descriptions = Some(text);
         self
     }
 
-    /// Bounds on what clients take of each member, so that none is in the way of the others.
+    /// Bounds the clients of each member, so that no client starves the others.
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// Writes down who did what over HTTP. What the controllers, the scheduler and the nodes of this process do is not recorded.
+    /// Records HTTP requests in an audit log. The log omits the controllers, the scheduler and the nodes of this process.
     #[must_use]
     pub fn audit(mut self, options: AuditOptions) -> Self {
         self.audit = Some(options);
         self
     }
 
-    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket (mostly `/var/run/docker.sock`). It need not be
-    /// there yet: the node looks for it, and says in a condition what is missing. Containers are removed when the cluster stops, and run on
-    /// when the process is killed: the next one takes them over.
+    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket (mostly `/var/run/docker.sock`). The Engine may
+    /// start later: the node keeps trying, and reports the problem in a condition. Containers are removed when the cluster stops, and run
+    /// on when the process is killed: the next one takes them over.
     ///
-    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when its first image is no WebAssembly: the
-    /// node's own store is looked into first, then Docker's, and then the registry is asked what it is. This is for Linux, as root.
+    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when its first image is no WebAssembly. The
+    /// node checks its own store first, then Docker's, and then the registry. This is for Linux, as root.
     #[cfg(feature = "docker")]
     #[must_use]
     pub fn docker(mut self, socket: impl Into<PathBuf>) -> Self {
@@ -339,9 +337,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Has a helper change the host's network where this process may not: this program once more, with these arguments, in a container that
-    /// Docker Engine runs as root in the machine's own network. With these arguments the program has to call [`crate::help_host_network`]
-    /// and nothing else. The helper goes with this process.
+    /// Lets a helper change the host's network if this process lacks the privilege. Docker Engine runs this program with these arguments,
+    /// as root in the machine's network. The program must then only call [`crate::help_host_network`]. The helper ends with this process.
     #[cfg(feature = "docker")]
     #[must_use]
     pub fn host_network_helper(mut self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -362,8 +359,8 @@ impl ClusterBuilder {
     ///
     /// # Errors
     ///
-    /// When the address is taken, the directory cannot be used or is in use, what it holds is damaged or newer, or the
-    /// runtime cannot be started. Also when the API server refuses a definition of [`Self::crd`].
+    /// When the address is taken, the directory is unusable or in use, its data is damaged or too new, or the runtime
+    /// fails to start. Also when the API server refuses a definition of [`Self::crd`].
     pub async fn start(mut self) -> Result<Cluster, Error> {
         let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
         let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;

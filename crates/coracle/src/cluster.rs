@@ -30,20 +30,20 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 const LEAD_WAIT: Duration = Duration::from_secs(10);
 /// How long the controller may take to accept or refuse the names of a CustomResourceDefinition.
 const NAMES_WAIT: Duration = Duration::from_secs(30);
-/// What a member hears that the others have removed.
+/// The message for a member that the cluster has removed.
 const REMOVED: &str =
     "this member was removed from the cluster; to join anew, delete its data: `coracle down --delete-data`";
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
-/// What an operation on a cluster gives.
+/// The result of an operation on a cluster.
 pub type ClusterResult<T> = Result<T, Error>;
 
 /// A running cluster. Dropping it stops it without waiting; [`Self::shutdown`] waits until everything is written.
 pub struct Cluster {
     site: Arc<Site>,
     members: RwLock<BTreeMap<MemberId, Member>>,
-    /// Members that were killed and still write what they have.
+    /// Killed members that are still flushing their logs.
     ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
     /// Where the DNS is served.
     dns_address: Mutex<Option<SocketAddr>>,
@@ -100,25 +100,24 @@ impl Cluster {
                 identity: network.map_or_else(String::new, |network| network.credentials.identity()),
             };
             if let Some(found) = found.as_ref().filter(|_| record.addresses.is_empty()) {
-                // A machine without a network tells nothing new.
+                // A machine without a network keeps its recorded addresses.
                 record.addresses.clone_from(&found.addresses);
             }
-            // A restored or recovered cluster knows this member by what another machine had, and one that was started at another address by the
-            // old one.
+            // After a restore or recovery, the record describes another machine. After a start at a new address, it has the old address.
             let transaction = match &found {
                 None => record.create(&view),
                 Some(found) if *found != record => record.update(&view),
                 Some(_) => None,
             };
             if let Some(transaction) = transaction {
-                // Who is there already was put there by a start before this one.
+                // An earlier start may have added the record already.
                 process.propose(transaction).await.map(drop)?;
             }
         }
         Ok(())
     }
 
-    /// Starts what belongs to a member beside its brain: its node, its listener, node ports.
+    /// Starts the rest of a member after its brain: the node, the listener and node ports.
     pub(crate) async fn complete(
         &self,
         id: MemberId,
@@ -142,7 +141,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether this process's member was removed from the cluster, which it is no part of any more.
+    /// Whether the cluster has removed this process's member.
     pub fn was_removed(&self) -> bool {
         self.process().standing.removed.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -169,7 +168,7 @@ impl Cluster {
         ClusterMember { cluster: self, id }
     }
 
-    /// The member that leads, as far as those that run know.
+    /// The leader, as far as the running members know.
     pub fn leader(&self) -> Option<u64> {
         self.members.read().expect(UNBROKEN).values().find(|member| *member.leads.borrow()).map(|member| member.id.0)
     }
@@ -241,8 +240,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// For a text that is no YAML, a kind that is not served, a definition whose names are in use, and the first refusal of the
-    /// API server. The objects before it stay.
+    /// For invalid YAML, an unserved kind, a definition whose names are in use, and the API server's first refusal. The objects
+    /// before it stay.
     pub async fn apply(&self, manifest: &str) -> ClusterResult<Vec<Value>> {
         let documents = coracle_api::yaml::parse_documents(manifest.as_bytes())
             .map_err(|source| Error::new(ErrorKind::Invalid, source.to_string()))?;
@@ -281,8 +280,8 @@ impl Cluster {
         conflict.map_or(Ok(()), |why| Err(Error::new(ErrorKind::Api, format!("{what}: {why}"))))
     }
 
-    /// Waits until an object (`deployment/web`, or `deployment/web` in another namespace as `shop/deployment/web`) has a
-    /// condition that is True (`Available`), or a status field of a value (`phase=Running`, `readyReplicas=3`).
+    /// Waits until an object has a true condition (`Available`) or a status value (`phase=Running`, `readyReplicas=3`).
+    /// Name the object as `deployment/web`, or with a namespace as `shop/deployment/web`.
     ///
     /// # Errors
     ///
@@ -319,9 +318,8 @@ impl Cluster {
         self.site.images.import(name, bytes).map(|_| ()).map_err(|status| Error::api(&status))
     }
 
-    /// Saves a backup of everything that was acknowledged before now into a new file that only this user may read:
-    /// [`crate::restore_backup`] makes a data directory of it, here or on another machine. It holds the cluster's keys, and is sealed
-    /// with a passphrase or, without one, with the keys to the data directory.
+    /// Saves every acknowledged write into a new file that only this user may read. [`crate::restore_backup`] restores it on any
+    /// machine. It holds the cluster's keys, and is sealed with a passphrase or, without one, with the keys to the data directory.
     ///
     /// # Errors
     ///
@@ -342,8 +340,8 @@ impl Cluster {
         client_of(self.process())
     }
 
-    /// Why a member of this process could not go on, if one could not: its disk failed, or what it has cannot be read. It has stopped, and
-    /// the cluster with it when that was its only one.
+    /// Why a member of this process failed, if one did: a disk error or unreadable data. That member has stopped, and a one-member cluster
+    /// with it.
     pub fn failure(&self) -> Option<&str> {
         self.site.failure.get().map(String::as_str)
     }
@@ -353,7 +351,8 @@ impl Cluster {
         self.site.shutdown.cancelled().await;
     }
 
-    /// Stops and starts members as clients ask (`coracle members stop`), for ever. Without somebody who does, such requests are refused.
+    /// Stops and starts members as clients ask (`coracle members stop`), for ever. The cluster refuses such requests unless a task runs
+    /// this function.
     pub async fn take_orders(&self) {
         let mut orders = self.site.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
@@ -511,8 +510,8 @@ impl ClusterMember<'_> {
         }
     }
 
-    /// Kills it: nobody hears of it any more, requests under way have no answer, its node's pods are gone. It keeps what was durable,
-    /// in memory too. Nothing happens when it does not run.
+    /// Kills the member. It falls silent, leaves open requests unanswered, and loses its node's pods. It keeps its durable state,
+    /// also in an in-memory cluster. Does nothing to a stopped member.
     pub fn kill(&self) {
         let member = self.cluster.members.write().expect(UNBROKEN).remove(&self.id);
         if let Some(member) = member {
@@ -535,8 +534,8 @@ impl ClusterMember<'_> {
         }
     }
 
-    /// Starts it again, from what it kept; returns when it has caught up and its node is there. What was imported into its image store
-    /// while the cluster is in memory has to be imported again.
+    /// Restarts the member from its durable state, and returns when it has caught up and has its node. In an in-memory cluster, import
+    /// its images again.
     ///
     /// # Errors
     ///
@@ -616,7 +615,7 @@ fn path_in(registry: &Registry, object: &Value) -> ClusterResult<String> {
 fn is_met(object: &Value, condition: &str) -> bool {
     let (name, wanted) = condition.split_once('=').unwrap_or((condition, "True"));
     let status = &object["status"];
-    // A condition counts only when it is about the spec as it is now.
+    // A condition counts only when it refers to the current generation.
     let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
     let observed = status["observedGeneration"].as_i64().unwrap_or(generation);
     if observed < generation {

@@ -1,4 +1,4 @@
-//! The data plane of a member (`coracle-network`): what it is given of the member, and the start of its parts.
+//! Connects a member to its data plane (`coracle-network`) and starts its parts.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
@@ -91,8 +91,8 @@ pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
     (pods, Range { network: options.service_network, prefix: options.service_prefix })
 }
 
-/// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS
-/// where the member serves it at one of this machine.
+/// Starts a member's Service ports, Ingresses, host network and DNS. Gives the address of the DNS where the member serves it at one of
+/// this machine.
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
     let settings = &site.settings;
     let plane = Arc::clone(&member.process.data_plane);
@@ -135,7 +135,7 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
 ///
 /// # Errors
 ///
-/// When the input says something else, or nobody hears the answers.
+/// When the input is not a valid order, or the output is closed.
 #[cfg(feature = "docker")]
 pub async fn help_host_network() -> std::io::Result<()> {
     #[cfg(target_os = "linux")]

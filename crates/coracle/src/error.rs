@@ -1,4 +1,4 @@
-//! What can go wrong when a cluster is started or used as a library.
+//! The errors of starting and using a cluster as a library.
 
 use std::fmt;
 use std::path::Path;
@@ -11,7 +11,7 @@ pub struct Error {
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
-/// What sort of error it is.
+/// The category of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -19,7 +19,7 @@ pub enum ErrorKind {
     Listen,
     /// The data directory cannot be used, or another process uses it.
     DataDirectory,
-    /// What the data directory holds is damaged or of a newer version.
+    /// The data directory is damaged or has a newer format.
     Corrupt,
     /// A certificate or key cannot be made or read.
     Certificate,
@@ -29,9 +29,9 @@ pub enum ErrorKind {
     Invalid,
     /// The API server refused: the message is its `Status`'s.
     Api,
-    /// The cluster that was to be joined cannot be reached, is another one, or does not let this machine in.
+    /// The cluster to join is unreachable, does not match the token, or refuses this machine.
     Join,
-    /// What was waited for did not happen in time.
+    /// A wait timed out.
     Timeout,
     /// The cluster has been stopped.
     Stopped,
@@ -67,7 +67,7 @@ impl Error {
         Self::new(ErrorKind::Api, status.message.clone())
     }
 
-    /// What sort of error it is.
+    /// The error's category.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }

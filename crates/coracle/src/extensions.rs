@@ -1,4 +1,4 @@
-//! Calls of webhooks and of aggregated API servers. `coracle-apiserver` says what to send and judges the answers.
+//! Calls of webhooks and of aggregated API servers. `coracle-apiserver` builds the requests and judges the answers.
 
 pub(crate) mod availability;
 
@@ -27,7 +27,7 @@ const WAITING_FACTOR: usize = 4;
 /// When the front proxy's certificate is signed anew, long before it ends.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
 
-/// What a member calls other servers with.
+/// A member's client and credentials for calls to other servers.
 #[derive(Debug)]
 pub(crate) struct Extensions {
     pub(crate) client: Client,

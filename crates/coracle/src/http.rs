@@ -35,23 +35,23 @@ mod websocket;
 /// Headers that the API server may read, beside those that have a field of their own.
 const PASSED_HEADERS: [&str; 4] = ["if-none-match", "impersonate-user", "impersonate-group", "impersonate-uid"];
 
-/// Who a request comes from, when the connection rather than a header says so: the in-process client.
+/// The user of an in-process client, which needs no header.
 #[derive(Clone, Debug)]
 pub(crate) struct Trusted(pub(crate) UserInfo);
 
-/// Who a connection's verified client certificate is about.
+/// The user in a connection's verified client certificate.
 #[derive(Clone, Debug)]
 pub(crate) struct Certified(UserInfo);
 
-/// A request that came over a socket: what clients may take is counted, and how its connection moves is watched.
+/// Marks a request from a socket. The server applies the client limits to it and watches its connection for stalls.
 #[derive(Clone, Debug)]
 pub(crate) struct Outside {
     movement: Arc<Movement>,
-    /// Where it came from.
+    /// The client's address.
     pub(crate) from: IpAddr,
 }
 
-/// Paths that are answered however much is asked for: others watch the member by them.
+/// Paths that the server answers under any load, because monitors rely on them.
 const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// The router: one handler for everything, as paths are the API server's business.
@@ -172,7 +172,7 @@ async fn answer(
         audited.arrived(&request);
         return Err(status);
     }
-    // What is passed on to a pod is not read here.
+    // The server does not read a body that it proxies to a pod.
     let mut passed_on = Body::empty();
     if is_proxy(&request.path) {
         passed_on = body;
@@ -188,7 +188,7 @@ async fn answer(
         Answer::List(listing) if audited.keeps_answers() => Answer::Response(listing.into_response()),
         answer => answer,
     };
-    // What follows goes at the client's own pace.
+    // The client sets the pace of the rest, so the request gives up its slot.
     drop(turn);
     let place = || counted.then(|| process.access.requests.stream(&client)).transpose();
     match answer {
@@ -215,7 +215,7 @@ async fn answer(
             let response = if let Some((network, member)) = tunnel::elsewhere(process, &tunnel) {
                 network.pass_on(member, &user, parts, passed_on, place.clone()).await?
             } else {
-                // What asks for a WebSocket with a pod is the pod's to answer.
+                // The pod itself answers a proxied WebSocket upgrade.
                 let websocket = if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
                     None
                 } else {
@@ -228,7 +228,7 @@ async fn answer(
     }
 }
 
-/// Refuses what the client may not do before its body is read. A refusal is judged again in a view that is up to date.
+/// Refuses an unauthorized request before reading its body. A refusal is judged again in a view that is up to date.
 async fn check_head(process: &Process, request: &Request) -> Result<(), Status> {
     if check_request(&process.options, &process.view(), request).is_ok() {
         return Ok(());
@@ -255,7 +255,7 @@ pub(crate) async fn read_body(process: &Process, body: Body, limit: usize) -> Re
                 return Err(Status::bad_request(format!("the body of the request cannot be read: {error}")));
             }
         }
-        // An image may take its time, as long as it goes on.
+        // An image upload may take any time while it makes progress.
         if limit > process.options.max_body {
             began = tokio::time::Instant::now();
         }

@@ -1,6 +1,6 @@
-//! What a cluster proves itself with: its authorities, the administrator's token, and the key of ServiceAccounts' tokens.
+//! A cluster's credentials: its authorities, the administrator's token, and the key of ServiceAccounts' tokens.
 //!
-//! Every member has all of it: whoever joins is given it over a connection that it has checked, so that any of them can sign.
+//! Every member has all of them and can sign. A joining member receives them over a connection that it has verified.
 
 use std::fs;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const CERTIFICATE: &str = "ca.crt";
 /// The authority of members.
 const PEER_CERTIFICATE: &str = "peer-ca.crt";
 const PEER_KEY: &str = "peer-ca.key";
-/// The administrator's token, which is what other programs of this user find the cluster with.
+/// The file of the administrator's token, which this user's other programs read.
 const TOKEN: &str = "admin.token";
 /// The key of ServiceAccounts' tokens, sealed.
 const TOKEN_KEY: &str = "sa.key";
@@ -30,7 +30,7 @@ const PEERS: &str = "coracle-peer-ca";
 pub(crate) struct Identity {
     /// Signs for the API server and for its users.
     pub(crate) authority: Authority,
-    /// Signs for members, also as the front proxy, and for no user: no user's certificate opens what is between them.
+    /// Signs for members and the front proxy, never for users. So a user's certificate opens no peer connection.
     pub(crate) peer_authority: Authority,
     pub(crate) token: String,
     pub(crate) token_key: Arc<TokenKey>,
@@ -57,7 +57,7 @@ impl Identity {
         })
     }
 
-    /// What tells this cluster from others on the same machine and the same network: a few digits of its authority's digest.
+    /// A name that distinguishes this cluster on its machine and network: a few digits of its authority's digest.
     pub(crate) fn short_name(&self) -> String {
         use sha2::{Digest as _, Sha256};
 
@@ -70,8 +70,8 @@ impl Identity {
         std::fs::read_to_string(directory.path().join(CERTIFICATE)).ok()
     }
 
-    /// That of a data directory, made where there is none. Private keys are sealed; the certificate and the administrator's token are
-    /// what other programs of this user find the cluster with.
+    /// Loads or creates the identity of a data directory. Private keys are sealed. The certificate and the administrator's token are
+    /// plain, because this user's other programs read them.
     pub(crate) fn kept_in(directory: &DataDirectory) -> Result<Self, Error> {
         let peer_authority = authority(directory, (PEER_CERTIFICATE, PEER_KEY), PEERS)?;
         let path = directory.path().join(TOKEN);
@@ -80,12 +80,12 @@ impl Identity {
         }
         let token = read(directory, TOKEN)?.trim().to_owned();
         let token_key = Arc::new(TokenKey::read(&directory.kept_from_birth(TOKEN_KEY, TokenKey::generate)?)?);
-        // The key of the authority comes last: with it the directory is one of a cluster.
+        // The authority's key is written last, because it marks the directory as a cluster's.
         let authority = authority(directory, (CERTIFICATE, MARK), CLUSTER)?;
         Ok(Self { authority, peer_authority, token, token_key })
     }
 
-    /// All of it: what a backup carries, and what a member that joins is given.
+    /// All files of the identity, for a backup or a joining member.
     pub(crate) fn files(&self) -> IdentityFiles {
         let text = |name: &str| match name {
             PEER_CERTIFICATE => &self.peer_authority.certificate,
@@ -124,7 +124,7 @@ fn authority(directory: &DataDirectory, (certificate, key): (&str, &str), name: 
     let mut fresh = None;
     let key = directory.kept_from_birth(key, || {
         let authority = Authority::generate(name)?;
-        // The key comes last: with it the certificate is there.
+        // The key is written last, so its presence implies the certificate's.
         directory.write_plain(certificate, authority.certificate.as_bytes())?;
         let key = authority.key.clone();
         fresh = Some(authority);

@@ -1,4 +1,4 @@
-//! The images of the process's nodes: what `coracle image` and [`crate::Cluster::add_image`] reach.
+//! The images of the process's nodes, for `coracle image` and [`crate::Cluster::add_image`].
 
 use coracle_api::{Reason, Status};
 use serde::{Deserialize, Serialize};
@@ -28,11 +28,11 @@ pub struct ImageRecord {
     pub size: u64,
     /// When it was imported, or made, RFC 3339; empty: it is built into the program.
     pub created: String,
-    /// What runs it, whose store it is in: `wasm` or `docker`.
+    /// The runtime that stores and runs the image: `wasm` or `docker`.
     pub runtime: String,
 }
 
-/// What an image is.
+/// The details of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageDetails {
@@ -42,11 +42,11 @@ pub struct ImageDetails {
     /// The digest of the manifest that it was fetched by, where it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
-    /// What it is as a program, in words.
+    /// The kind of program, in words.
     pub world: String,
     /// The interfaces or functions that it exports.
     pub exports: Vec<String>,
-    /// Those that it imports.
+    /// The interfaces that it imports.
     pub imports: Vec<String>,
     /// The size of its compiled code in bytes; 0: it was not compiled yet, or is compiled in memory only.
     pub compiled_size: u64,
@@ -74,7 +74,7 @@ mod wasm {
     /// How records name the store of WebAssembly images.
     const STORE: &str = "wasm";
 
-    /// The image stores of the nodes that run WebAssembly, by the nodes' names. They hold the same: what is imported is given to all.
+    /// The image stores of the nodes that run WebAssembly, by the nodes' names. An import goes to all of them.
     #[derive(Debug, Default)]
     pub(crate) struct Images {
         runtimes: RwLock<BTreeMap<String, Arc<WasmRuntime>>>,
@@ -163,7 +163,7 @@ mod wasm {
         pub(crate) fn list(&self) -> Result<Vec<ImageRecord>, Status> {
             let mut images: Vec<ImageRecord> = self.runtime()?.list().into_iter().map(record).collect();
             let builtin = self.builtin.get().into_iter().flatten();
-            // What was imported under the same name stands in front of what is built in.
+            // An imported image shadows a built-in image of the same name.
             let shown: Vec<ImageRecord> = builtin
                 .filter(|image| images.iter().all(|other| !is_same(&other.name, &image.name)))
                 .cloned()
@@ -394,11 +394,11 @@ impl ImageDirectory {
         }
     }
 
-    /// What an image is.
+    /// The details of an image.
     ///
     /// # Errors
     ///
-    /// When there is none of this name, or it cannot be read.
+    /// When no image has this name, or it cannot be read.
     pub fn inspect(&self, name: &str) -> Result<ImageDetails, crate::Error> {
         #[cfg(feature = "wasm")]
         return Ok(wasm::details(name, self.store.inspect(name, Some(&self.compiled)))?);
@@ -425,7 +425,7 @@ impl ImageDirectory {
     ///
     /// # Errors
     ///
-    /// When there is none of this name, or the disk fails.
+    /// When no image has this name, or the disk fails.
     pub fn remove(&self, name: &str) -> Result<(), crate::Error> {
         #[cfg(feature = "wasm")]
         return Ok(wasm::removed(name, self.store.remove(name))?);

@@ -1,7 +1,7 @@
-//! How a machine joins a cluster: who lets others in, and who wants to.
+//! Both sides of joining a cluster: the admitting member and the joining machine.
 //!
-//! The token that is carried by hand says which cluster is meant, by the SHA-256 of its authority's certificate, and that its bearer is
-//! let in. The machine that joins looks at the certificate first: to another cluster, or to somebody in between, it sends nothing.
+//! The join token holds a secret and the SHA-256 of the authority's certificate. The joining machine checks the certificate first, so
+//! it sends nothing to another cluster or to an interceptor.
 
 mod client;
 mod gate;
@@ -21,12 +21,12 @@ use crate::identity::IdentityFiles;
 pub(crate) const CA_PATH: &str = "/coracle/v1/ca";
 pub(crate) const JOIN_PATH: &str = "/coracle/v1/join";
 
-/// What a machine says that wants to join.
+/// A machine's request to join.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Application {
     /// The token's part behind `::`.
     credential: String,
-    /// The name that its node is to have.
+    /// The requested name of its node.
     name: String,
     /// Where it listens.
     addresses: Vec<String>,
@@ -36,13 +36,13 @@ pub(crate) struct Application {
     worker: bool,
 }
 
-/// What it is given.
+/// The answer to an admitted machine.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Admission {
     id: MemberId,
-    /// Its name: what it asked for, or another where that is taken.
+    /// The requested name, or another if that one is taken.
     name: String,
     members: Vec<MemberRecord>,
-    /// What the cluster proves itself with.
+    /// The cluster's credentials.
     identity: IdentityFiles,
 }

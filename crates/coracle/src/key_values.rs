@@ -1,8 +1,7 @@
 //! Guests' key-value store: their calls, answered from the newest view or written through the log.
 //!
-//! What a call comes to is the engine's to say (`coracle_engine::Bucket`). Reads wait until the view has everything that was acknowledged before;
-//! writes say in their preconditions what they lean on. A ServiceAccount's writes take turns with each other and have a rate, so that guests do
-//! not take the log from everybody else.
+//! The engine decides each call's effect (`coracle_engine::Bucket`). Reads wait until the view has every acknowledged write. Writes state their
+//! assumptions as preconditions. The writes of a ServiceAccount take turns and have a rate limit, so guests cannot monopolize the log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,9 +16,9 @@ use tokio::time::Instant;
 
 use crate::process::Process;
 
-/// How often a call is prepared anew when others write the same key: each time one of them has got further.
+/// The attempts of a call on a contended key. Each failure means that another writer has succeeded.
 const TRIES: u32 = 200;
-/// After so many it waits a little before each, so that those on slower members get their turn.
+/// Later attempts pause first, so that writers on slower members get their turn.
 const TRIES_AT_ONCE: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The writes of an account that a member has under way; others wait.
@@ -35,7 +34,7 @@ pub(crate) struct KeyValues {
     accounts: Mutex<BTreeMap<(String, String), Arc<Account>>>,
 }
 
-/// What a ServiceAccount has under way on this member.
+/// A ServiceAccount's writes in flight on this member.
 #[derive(Debug)]
 struct Account {
     turns: Semaphore,
@@ -44,7 +43,7 @@ struct Account {
 
 #[derive(Debug)]
 struct State {
-    /// What its writes add to its rows.
+    /// The rows and bytes that these writes add.
     reserved: Rows,
     /// The bytes that it may write, and when that was counted; below zero for those that wait.
     room: f64,
@@ -96,7 +95,7 @@ impl Account {
         state.room >= BYTES_AT_ONCE
     }
 
-    /// Takes so many bytes of its rate, and says how long to wait for them.
+    /// Charges bytes to the rate limit, and returns the time to wait.
     fn take(&self, bytes: usize) -> Duration {
         let mut state = self.lock();
         state.count();
@@ -104,7 +103,7 @@ impl Account {
         Duration::from_secs_f64((-state.room / BYTES_A_SECOND).max(0.0))
     }
 
-    /// Prepares a call and reserves what it adds: two writes at once do not both take the last room.
+    /// Prepares a call and reserves its growth, so that two concurrent writes cannot both take the last room.
     fn prepare(
         &self,
         bucket: &Bucket,
@@ -180,7 +179,7 @@ async fn write(
     bucket: &str,
     call: &KeyValueCall,
 ) -> Result<KeyValueAnswer, KeyValueError> {
-    // A view may be older than what was acknowledged: preconditions tell that of a write, and a refusal is looked at again.
+    // The view may be stale. Preconditions catch that for a write, and a refusal is checked again on a current view.
     let mut current = false;
     for tries in 0..TRIES {
         let view = process.view();
@@ -203,7 +202,7 @@ async fn write(
         match propose(process, transaction).await? {
             Ok(()) => return Ok(answer),
             Err(refused) if refused.moved_on() => pause(tries).await,
-            // The namespace goes away, and all that is in it.
+            // The namespace is being deleted with all its keys.
             Err(Refused::Terminating(_)) => return Err(KeyValueError::AccessDenied),
             Err(refused) => return Err(KeyValueError::Other(format!("the write was refused: {refused}"))),
         }

@@ -12,8 +12,7 @@
 //! # }
 //! ```
 //!
-//! Under virtual time the same cluster runs on a test's own runtime, its WebAssembly pods included, and what takes an hour is over
-//! as soon as nothing is left to do in it:
+//! Under virtual time the same cluster, with its WebAssembly pods, runs on a test's own runtime. Time advances as soon as every task waits:
 //!
 //! ```no_run
 //! # #[cfg(feature = "wasm")]
@@ -34,7 +33,7 @@
 //! # fn main() {}
 //! ```
 //!
-//! The crate is the production driver around a pure machine: it has the clock, the sockets, the files and the threads, and
+//! The crate is the production driver around a pure machine. It has the clock, the sockets, the files and the threads, and
 //! decides nothing about Kubernetes. Features: `wasm` (default) runs pods as WebAssembly; `client` gives a `kube::Client`
 //! that is wired to the cluster in the process.
 
@@ -99,10 +98,10 @@ pub use registries::{Registries, push_image};
 pub use seat::{last_address, last_members};
 pub use tls::CertificateRequest;
 
-/// What opens a backup.
+/// The key or passphrase that opens a backup.
 pub use coracle_disk::BackupKey;
 
-/// What members of this version understand of what the others write.
+/// The feature level of this version.
 pub use coracle_engine::FEATURE_LEVEL;
 
 /// How containers behave on fake nodes.

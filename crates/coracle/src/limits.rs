@@ -1,9 +1,9 @@
-//! What clients may take of a member at one time, so that none of them is in the way of the others.
+//! Limits that keep one client from starving the others.
 
 use std::time::Duration;
 
-/// Bounds on what clients take of each member. A client is a user, as API Priority and Fairness tells flows apart: who several
-/// connections belong to does not matter. Programs that embed the cluster and use it without a socket are not counted.
+/// Bounds on the clients of each member. A client is a user with all its connections, as in API Priority and Fairness.
+/// In-process clients are not counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
@@ -25,12 +25,12 @@ pub struct Limits {
     pub connections: usize,
     /// How many of these can come from one address; more are closed at once.
     pub connections_per_address: usize,
-    /// How long a client may not take what is sent to it, and not send what it has begun to send, before its connection is closed.
+    /// How long a client may stop reading a response or sending a request before the server closes its connection.
     pub stall: Duration,
 }
 
 impl Default for Limits {
-    /// Far more than kubectl and controllers use, and what a small machine can bear.
+    /// Far more than kubectl and controllers use, and within the capacity of a small machine.
     fn default() -> Self {
         Self {
             requests: 256,
@@ -48,7 +48,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// What is wrong with them, if anything is.
+    /// Checks that the limits are usable.
     pub(crate) fn check(&self) -> Result<(), String> {
         let counts = [
             self.requests,

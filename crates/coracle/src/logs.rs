@@ -1,7 +1,7 @@
-//! What containers wrote: the current instance, the first one that failed, and the last five that ended, each bounded.
+//! Container logs: the current instance, the first one that failed, and the last five that ended, each bounded.
 //!
-//! With a directory every line is appended to a file as well, in the format of the container runtime interface
-//! (`<time> <stream> <F|P> <text>`), and is read from there after a restart. Policy about pods is none of its business.
+//! With a directory, the store also appends each line to a file and reads it back after a restart. The format is CRI's:
+//! `<time> <stream> <F|P> <text>`. This module decides nothing about pods.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File, OpenOptions};
@@ -24,11 +24,11 @@ pub(crate) use query::{Instance, LogQuery};
 
 /// Bytes of one instance's log that are kept, as they are in its file; older lines go first. Kubernetes' default is 10 MiB of file.
 const INSTANCE_BYTES_MAX: usize = 1 << 20;
-/// What a line has beside its text, in the file and about as much in memory: a guest may write nothing but ends of lines.
+/// A line's overhead in the file, and roughly in memory. It counts because a guest may write only newlines.
 const HEAD_BYTES: usize = 41;
 /// Ended instances whose logs are kept, beside the first that failed.
 const ENDED_KEPT: usize = 5;
-/// The longest piece that is one line; what is longer is cut, as container runtimes do.
+/// The longest line. The store splits longer ones, as container runtimes do.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// A line, or the part of one that was cut.
@@ -44,7 +44,7 @@ pub(crate) struct Line {
 #[derive(Debug)]
 struct InstanceLog {
     lines: VecDeque<Line>,
-    /// Of all lines, with their heads.
+    /// The bytes of all lines, with their prefixes.
     bytes: usize,
     /// The number of the first line that is kept: how many were dropped before.
     first: u64,
@@ -52,18 +52,18 @@ struct InstanceLog {
     unfinished: BTreeMap<u8, (Timestamp, Vec<u8>)>,
     ended: bool,
     failed: bool,
-    /// What its file has: how many of the lines that there ever were, and how it ended. `None`: there is no file.
+    /// The state of the file: the total number of lines saved, and whether the instance had ended. `None`: there is no file.
     saved: Option<(u64, bool)>,
     /// How long the file is.
     written: usize,
-    /// Told at each change: how many lines there ever were, and whether there will be more.
+    /// Announces each change: the total number of lines, and whether the instance has ended.
     changes: watch::Sender<(u64, bool)>,
 }
 
 /// The instances of one container by number.
 type Instances = BTreeMap<u32, InstanceLog>;
 
-/// Those of a container that may still write: a slow disk holds up who writes there, and nobody else.
+/// The instances of one container, under their own lock. So a slow disk blocks only that container's writer.
 type Shared = Arc<Mutex<Instances>>;
 
 /// The logs of a node's containers.
@@ -78,7 +78,7 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// Keeps logs in this directory too, and reads what is there.
+    /// Keeps logs in this directory too, and reads the existing ones.
     pub(crate) fn keep_in(&self, directory: &Path) -> Result<(), Error> {
         fs::create_dir_all(directory).map_err(|source| Error::file("create", directory, source))?;
         let found = load(directory).map_err(|source| Error::file("read", directory, source))?;
@@ -87,7 +87,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// A container runs: who follows its log waits for what it will write.
+    /// Marks a container as running, so that followers wait for its output.
     pub(crate) fn started(&self, id: &ContainerId) {
         self.change(id, |_| ());
     }
@@ -104,7 +104,7 @@ impl LogStore {
         log.tell();
     }
 
-    /// A container of before this process runs on: its log goes on where it was.
+    /// Continues the log of a container that outlived the previous process.
     pub(crate) fn resumed(&self, id: &ContainerId) {
         self.change(id, |log| log.ended = false);
     }
@@ -116,23 +116,23 @@ impl LogStore {
         let log = instances.get(&id.instance)?;
         let unfinished = log.unfinished.get(&(stream as u8)).map(|(at, _)| *at);
         let whole = log.lines.iter().filter(|line| line.stream == stream).map(|line| line.at);
-        // Of an output that is not among the lines, all that there was may have been dropped.
+        // If a stream has no retained line, all its lines may have been dropped.
         let dropped = || log.lines.front().filter(|_| log.first > 0).map(|line| line.at);
         whole.chain(unfinished).max().or_else(dropped)
     }
 
-    /// A container wrote something.
+    /// Appends a container's output.
     pub(crate) fn append(&self, id: &ContainerId, stream: LogStream, bytes: &[u8], at: Timestamp) {
         self.change(id, |log| {
             log.append(stream, bytes, at);
-            // What is read after the end, because the container ended while nobody read, has no other end.
+            // Output can arrive after the container's exit, and no second exit will follow to finish it.
             if log.ended {
                 log.finish_lines();
             }
         });
     }
 
-    /// A container ended: what it wrote is kept for a while.
+    /// Marks a container as ended. The store keeps its log for a while.
     pub(crate) fn ended(&self, id: &ContainerId, failed: bool) {
         self.change(id, |log| log.end(failed));
         let Some(shared) = self.instances(&id.pod, &id.container) else { return };
@@ -146,7 +146,7 @@ impl LogStore {
         }
     }
 
-    /// The end of what an instance wrote: whole lines, at most `lines` and `bytes` together, or the end of a longer last one.
+    /// The end of an instance's log: whole lines, at most `lines` and `bytes` together, or the end of a longer last one.
     pub(crate) fn tail(&self, id: &ContainerId, lines: usize, bytes: usize) -> Option<String> {
         let shared = self.instances(&id.pod, &id.container)?;
         let instances = lock(&shared);
@@ -169,12 +169,12 @@ impl LogStore {
         Some(String::from_utf8_lossy(&tail).into_owned()).filter(|tail| !tail.is_empty())
     }
 
-    /// A pod's object is there.
+    /// Notes that a pod's object exists.
     pub(crate) fn pod_exists(&self, pod: &Uid) {
         lock(&self.pods).insert(pod.clone());
     }
 
-    /// A pod's object is gone, and its logs with it. What a container of it still writes goes with its sandbox.
+    /// Removes the logs of a deleted pod. Later output is removed with the sandbox.
     pub(crate) fn pod_deleted(&self, pod: &Uid) {
         lock(&self.pods).remove(pod);
         self.remove(pod);
@@ -187,7 +187,7 @@ impl LogStore {
         }
     }
 
-    /// Every pod that there is has been told of: what was kept of others goes.
+    /// Removes the logs of unknown pods, once the node has listed all pods.
     pub(crate) fn synced(&self) {
         let pods = lock(&self.pods);
         let gone: BTreeSet<Uid> =
@@ -198,15 +198,15 @@ impl LogStore {
         }
     }
 
-    /// A disk may take milliseconds to remove a folder, and all nodes' agents wait for who calls this: that is done elsewhere, one after the other.
-    /// What this process leaves the next one removes (`synced`).
+    /// Removing a folder may take milliseconds, and all node agents wait for this call. So a background task removes folders in order. The next
+    /// process removes any leftovers (`synced`).
     fn remove(&self, pod: &Uid) {
         lock(&self.containers).retain(|(uid, _), _| uid != pod);
         let Some(directory) = self.directory.get() else { return };
         let mut gone = lock(&self.gone);
         gone.push_back(directory.join(pod.as_str()));
         if gone.len() > 1 {
-            // Whoever is at the first goes on with the others.
+            // The task that removes the first folder continues with the others.
             return;
         }
         drop(gone);
@@ -228,7 +228,7 @@ fn remove_all(gone: &Mutex<VecDeque<PathBuf>>) {
     let mut next = lock(gone).front().cloned();
     while let Some(folder) = next {
         let _ = fs::remove_dir_all(folder);
-        // Under one lock: who comes between the two would begin, too.
+        // Both steps hold one lock. A caller between them would start a second task.
         let mut left = lock(gone);
         left.pop_front();
         next = left.front().cloned();
@@ -308,10 +308,10 @@ impl InstanceLog {
         self.first + self.lines.len() as u64
     }
 
-    /// Appends what is new to the file; one that has grown to twice the bound begins anew with what is kept.
+    /// Appends the new lines to the file. At twice the bound, rewrites the file with the retained lines.
     ///
-    /// It is open only for that: a node may run more containers than it may have open files. Where it cannot be written now, the next
-    /// change tries again.
+    /// The file is open only during this call: a node may run more containers than it may have open files. Where it cannot be written
+    /// now, the next change tries again.
     fn save(&mut self, path: &Path) {
         let count = self.count();
         if self.saved == Some((count, self.ended)) {
@@ -335,7 +335,7 @@ impl InstanceLog {
     fn encode(&self, from: usize) -> Vec<u8> {
         let lines = self.lines.range(from..);
         let mut out = Vec::with_capacity(lines.clone().map(|line| HEAD_BYTES + line.text.len()).sum());
-        // What it begins with is made once for lines of one write.
+        // The lines of one write share their prefix.
         let (mut like, mut head) = (None, String::new());
         for line in lines {
             let is_whole = line.text.ends_with(b"\n");
@@ -382,8 +382,8 @@ fn open(path: &Path, is_new: bool) -> std::io::Result<File> {
     OpenOptions::new().write(true).create(is_new).truncate(false).open(path)
 }
 
-/// Writes from there on, and answers how long the file is then. A file that begins anew is written over and then cut: some file systems
-/// (ext4, `auto_da_alloc`) wait for the disk when one is closed that was emptied before.
+/// Writes from an offset and returns the file's new length. A rewrite overwrites and then truncates, because ext4 (`auto_da_alloc`)
+/// waits for the disk when it closes a file that was emptied first.
 fn write(file: &mut File, from: usize, bytes: &[u8]) -> std::io::Result<usize> {
     file.seek(SeekFrom::Start(from as u64))?;
     file.write_all(bytes)?;
@@ -394,7 +394,7 @@ fn write(file: &mut File, from: usize, bytes: &[u8]) -> std::io::Result<usize> {
     Ok(length)
 }
 
-/// What a line begins with in the file.
+/// A line's prefix in the file.
 fn head(line: &Line, is_whole: bool) -> String {
     let stream = if line.stream == LogStream::Stdout { "stdout" } else { "stderr" };
     format!("{} {stream} {} ", line.at.rfc3339_nano(), if is_whole { "F" } else { "P" })
@@ -451,7 +451,7 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
     Ok(log)
 }
 
-/// Shared by who writes and who reads.
+/// The store that writers and readers share.
 pub(crate) type SharedLogs = Arc<LogStore>;
 
 #[cfg(test)]

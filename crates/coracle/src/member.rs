@@ -1,7 +1,6 @@
 //! One member of a cluster in this process: its brain and log, its API server, its node.
 //!
-//! Several members may live in one process. Each has a state, a log, a node and an address of its own; what they share, because one
-//! process has it once, is in [`Site`].
+//! Several members may live in one process. Each has its own state, log, node and address. [`Site`] holds the parts that they share.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -56,7 +55,7 @@ use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 /// How long a shutdown waits for a task before it is dropped.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
 
-/// What the members of a process share.
+/// The parts that the members of a process share.
 pub(crate) struct Site {
     /// The process or helper that changes the host's network for them.
     #[cfg(target_os = "linux")]
@@ -71,17 +70,17 @@ pub(crate) struct Site {
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
     pub(crate) open_ports: Arc<OpenPorts>,
-    /// What members of an in-memory cluster keep while they are stopped.
+    /// The durable state of an in-memory cluster's members, which survives their restarts.
     pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
-    /// The address of each member of this process, once it had one: it comes back to it.
+    /// The address of each member of this process. A restarted member takes it again.
     pub(crate) addresses: RwLock<BTreeMap<MemberId, SocketAddr>>,
     /// Which member of a cluster of several machines this is, where it can be one.
     pub(crate) seat: Option<Seat>,
     pub(crate) shutdown: CancellationToken,
     pub(crate) audit: Option<Arc<AuditLog>>,
-    /// Why a member could not go on, the first of them.
+    /// The reason of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
-    /// What this process is asked to do with its members, for who takes orders.
+    /// The queue of orders to stop and start this process's members.
     pub(crate) orders: (mpsc::Sender<Order>, tokio::sync::Mutex<mpsc::Receiver<Order>>),
 }
 
@@ -147,7 +146,7 @@ impl Site {
         if self.settings.lan { config.lan() } else { config }
     }
 
-    /// What lets other machines in: only a member that keeps its state and is reached over a network can have peers.
+    /// The gate for joining machines. Only a durable, listening member can have peers.
     fn gate(&self) -> Option<Gate> {
         self.peers.network().map(|_| Gate::new(Arc::clone(&self.identity)))
     }
@@ -178,7 +177,7 @@ impl Site {
 }
 
 impl Member {
-    /// Starts a member's brain, from what it had. It is not waited until anybody leads.
+    /// Starts a member's brain from its stored state, without waiting for a leader.
     pub(crate) fn begin(site: &Site, id: MemberId, address: Option<SocketAddr>) -> Result<Self, Error> {
         let mut rng = site.rng();
         let options = Arc::new(site.server_options(address));
@@ -208,7 +207,7 @@ impl Member {
             (None, None) => (Disk::None, None),
         };
         let plane = ControlPlane::new(site.clock.now(), plane_options, restored);
-        // What the plane has before it heard of a leader is not everything that was acknowledged.
+        // Until it hears a leader, the control plane may lack acknowledged writes.
         let empty = Store::new(StoreOptions::default()).view();
         let (views, view) = watch::channel(empty.clone());
         let (leads, leading) = watch::channel(false);
@@ -248,7 +247,7 @@ impl Member {
             views: view,
             standing: Standing {
                 leads: leading.clone(),
-                // Until the log has said which members are in the group.
+                // False until the log has said which members are in the group.
                 alone: AtomicBool::new(false),
                 removed: AtomicBool::new(false),
                 quorum: Quorum::new(empty),
@@ -317,7 +316,7 @@ impl Member {
         Ok(())
     }
 
-    /// Cuts it off at once: it is heard by nobody any more.
+    /// Disconnects the member from its peers at once.
     pub(crate) fn cut(&self, site: &Site) {
         site.peers.leave(self.id);
         self.process.shutdown.cancel();
@@ -365,7 +364,7 @@ fn place(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
         .map_err(|source| Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source))?;
     Ok(tokio::spawn(async move {
         if done.await.is_err() {
-            // Whatever it was, the member must not go on without it: others, and the log, still have everything.
+            // The member cannot continue without its brain. Its peers and its log still have every write.
             process.fail("a defect stopped the member; the first lines of its output say where".into());
         }
     }))

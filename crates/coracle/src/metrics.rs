@@ -1,4 +1,4 @@
-//! What Prometheus reads at `/metrics`: one registry a cluster, so that two clusters may live in one process.
+//! The Prometheus metrics at `/metrics`: one registry a cluster, so that two clusters may live in one process.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl Metrics {
         self.durations.observe(took.as_secs_f64());
     }
 
-    /// A node told what its containers use.
+    /// Records the container usage in a node's heartbeat.
     pub(crate) fn heartbeat(&self, node: &str, heartbeat: &Heartbeat) {
         let labels = NodeLabels { node: node.to_owned() };
         let memory: u64 = heartbeat.usage.values().map(|usage| usage.memory_bytes).sum();

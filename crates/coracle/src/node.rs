@@ -41,22 +41,22 @@ pub(crate) use host::Host;
 #[cfg(feature = "docker")]
 pub(crate) use runtimes::{Known, Part, Runtimes};
 
-/// What a fake node has to give when its Node does not say.
+/// The capacity of a fake node whose Node states none.
 pub(crate) const FAKE_CAPACITY: Capacity = Capacity { cpu_millis: 32_000, memory: 256 << 30, pods: 110 };
 /// The disk that it has for pods, in bytes: a terabyte, as many charts ask for some.
 const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
 
-/// How many things are told to agents before their timers are looked at, however much there is to tell.
+/// The most inputs that agents get between two checks of their timers.
 const TURNS_MAX: usize = 64;
-/// How often what a fake node's runtime answers at once is asked for before its agent is told that nothing else happens.
+/// The most rounds of immediate answers from a fake runtime before its agent gets its tick.
 const ANSWERS_MAX: usize = 16;
 
-/// What other parts of the process need of a node: its runtime, by the node's name.
+/// Gives other parts of the process each node's runtime, by the node's name.
 #[derive(Debug, Default)]
 pub(crate) struct Nodes {
     runtimes: RwLock<BTreeMap<String, Arc<dyn Runtime>>>,
     routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
-    /// What they use.
+    /// The resource usage of the nodes.
     pub(crate) usage: Book,
 }
 
@@ -77,7 +77,7 @@ impl Nodes {
         routes.iter().find(|(_, (_, owner))| owner == pod).map(|(address, _)| *address)
     }
 
-    /// A node is gone, and nobody has its addresses.
+    /// Removes a node and its routes.
     fn forget(&self, node: &str) {
         self.runtimes.write().expect("nothing panics while it holds the lock").remove(node);
         self.usage.forget(node);
@@ -100,13 +100,12 @@ impl Nodes {
 /// How many events of runtimes are kept for nodes that have not joined yet.
 const EARLY_MAX: usize = 64;
 
-/// What the loop is sent. Its length is bounded by what agents have asked for: every command has one answer, and a container
-/// ends once.
+/// A message to the loop. The agents' requests bound the queue: every command has one answer, and a container ends once.
 #[derive(Debug)]
 pub(crate) enum News {
     /// A node joins the loop.
     Join(Box<Joining>),
-    /// Something happened in a node's runtime.
+    /// An event of a node's runtime.
     Runtime(String, RuntimeEvent),
     /// A request of a node was answered.
     Answer(String, RequestId, Response),
@@ -123,18 +122,18 @@ pub(crate) struct Joining {
     pub(crate) keeper: Option<Keeper>,
 }
 
-/// Who carries out a node's commands.
+/// The executor of a node's commands.
 #[derive(Debug)]
 pub(crate) enum Carrier {
     /// A runtime, which answers through its [`Host`].
     Real(Arc<dyn Runtime>),
-    /// Nobody: every pod runs at once.
+    /// A fake runtime: every pod runs at once.
     Fake(FakeNode),
 }
 
 #[derive(Debug)]
 struct Seat {
-    /// The Node is the user's own: when it goes, its agent goes.
+    /// A user created the Node. Deleting it removes the agent.
     adopted: bool,
     agent: NodeAgent,
     carrier: Carrier,
@@ -151,13 +150,13 @@ pub(crate) struct NodeLoop {
     sender: mpsc::UnboundedSender<News>,
     feed: NodeFeed,
     seats: BTreeMap<String, Seat>,
-    /// What runtimes told before their nodes joined: a runtime starts first, and tells only once that its Engine is not there.
+    /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a missing Engine only once.
     early: Vec<(String, RuntimeEvent)>,
     timers: DelayQueue<String>,
     rng: Rng,
     /// How containers behave on fake nodes, by image.
     scripts: BTreeMap<String, Script>,
-    /// The Nodes were last looked through at this revision, and the cluster's settings at that.
+    /// The revisions of the last scans of the Nodes and of the cluster's settings.
     nodes_seen: Revision,
     settings_seen: Option<Revision>,
     heartbeat_interval: Duration,
@@ -196,7 +195,7 @@ impl NodeLoop {
                 runtime.shutdown().await;
             }
         }
-        // What ran here is not reached any more.
+        // The pods of these nodes become unreachable.
         for name in self.seats.keys() {
             self.process.nodes.forget(name);
             self.process.images.forget(name);
@@ -300,7 +299,7 @@ impl NodeLoop {
         self.step(&name, Input::Synced);
     }
 
-    /// Tells the agents what has changed.
+    /// Passes the latest changes to the agents.
     fn look(&mut self) {
         let view = self.process.view();
         self.adopt(&view);
@@ -318,7 +317,7 @@ impl NodeLoop {
         }
     }
 
-    /// Tells the agents how often they have to be heard of, where that has changed.
+    /// Passes a changed heartbeat interval to the agents.
     fn read_settings(&mut self, view: &View) {
         let changed = view.last_change(&SETTINGS);
         if self.settings_seen.replace(changed) == Some(changed) {
@@ -339,9 +338,9 @@ impl NodeLoop {
         }
     }
 
-    /// Gives every Node that says that it is fake an agent, and takes the agents of those that are gone away.
+    /// Gives every fake Node an agent, and removes the agents of deleted ones.
     ///
-    /// Only the member that leads does so: somebody must, and only one.
+    /// Only the leader does this, so each fake node has exactly one agent.
     fn adopt(&mut self, view: &View) {
         if !*self.process.standing.leads.borrow() {
             self.nodes_seen = Revision(0);
@@ -406,7 +405,7 @@ impl NodeLoop {
 
     fn tick(&mut self) {
         let now = self.process.now();
-        // Each once: an agent that wants to be woken again at once has its turn after what else there is to tell.
+        // Wakes each agent once. An agent that is due again waits until other inputs have had their turn.
         let mut due = Vec::new();
         while let Some(node) = self.timers.pop(now.mono) {
             due.push(node);
@@ -421,7 +420,7 @@ impl NodeLoop {
         }
     }
 
-    /// Tells an agent what its fake runtime has answered by now; whether it had.
+    /// Passes the due events of a fake runtime to its agent. Returns whether there were any.
     fn tell_due(&mut self, node: &str) -> bool {
         let now = self.process.now();
         let due = match self.seats.get_mut(node).map(|seat| &mut seat.carrier) {
@@ -489,7 +488,7 @@ fn fake_config(node: &Object) -> Option<NodeConfig> {
     if value["metadata"]["annotations"][coracle_node::fake::ANNOTATION] != "fake" {
         return None;
     }
-    // Who runs nothing can pretend to run everything.
+    // A fake node can claim every feature.
     let mut config = NodeConfig::new(&*node.key().name).fake();
     let amount = |name: &str| value["status"]["capacity"][name].as_str().and_then(|text| text.parse::<Quantity>().ok());
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! How members reach each other. Those of one process hand messages over as values: nothing is encoded, and what finds a full
-//! queue or nobody there is lost, as on a network. Those on other machines are reached over one ([`Network`]).
+//! The transport between members. Members of one process pass messages as values, without encoding. A full queue or an absent
+//! receiver loses the message, as a network would. [`Network`] reaches the members on other machines.
 
 mod bulk;
 pub(crate) mod credentials;
@@ -41,13 +41,13 @@ pub(crate) struct Peers {
 #[derive(Debug)]
 pub(crate) struct SentSnapshot {
     pub(crate) from: MemberId,
-    /// What consensus is told when the state is there.
+    /// The message for Raft once the state has arrived.
     pub(crate) message: coracle_raft::Message,
     pub(crate) mark: SnapshotMark,
     pub(crate) state: Bytes,
 }
 
-/// How a member stands, and what runs there.
+/// A member's status and version.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct MemberReport {
     pub(crate) status: Status,
@@ -56,22 +56,22 @@ pub(crate) struct MemberReport {
 }
 
 impl Peers {
-    /// A member is there.
+    /// Registers a running member.
     pub(crate) fn join(&self, id: MemberId, inputs: mpsc::Sender<Message>) {
         self.inputs.write().expect("nothing panics while it holds the lock").insert(id, inputs);
     }
 
-    /// A member is gone: nobody hears it, and it hears nobody.
+    /// Unregisters a member, which then neither sends nor receives.
     pub(crate) fn leave(&self, id: MemberId) {
         let mut inputs = self.inputs.write().expect("nothing panics while it holds the lock");
         inputs.remove(&id);
         for others in inputs.values() {
-            // Who has no room for it finds out by silence.
+            // A member with a full queue finds out by its timeout.
             let _ = others.try_send(Message::Gone(id));
         }
     }
 
-    /// Others are on other machines.
+    /// Adds the network to members on other machines.
     pub(crate) fn connect(&self, network: Arc<Network>) {
         let _ = self.network.set(network);
     }
@@ -119,7 +119,7 @@ impl Peers {
         Some(MemberReport { status, version: env!("CARGO_PKG_VERSION").into() })
     }
 
-    /// What the nodes of the members on other machines use, as far as they answer in time.
+    /// The node usage of the remote members that answer in time.
     pub(crate) async fn usage(&self) -> Vec<NodeUsage> {
         let Some(network) = self.network.get() else { return Vec::new() };
         let asked = network.roster.others(network.me).into_iter().map(|member| network.usage(member));
@@ -140,7 +140,7 @@ impl Peers {
 
     fn inputs_of(&self, from: MemberId, to: MemberId) -> Option<mpsc::Sender<Message>> {
         let inputs = self.inputs.read().expect("nothing panics while it holds the lock");
-        // Who was stopped may still have something to say, and is not heard.
+        // Drops the late messages of a stopped member.
         inputs.contains_key(&from).then(|| inputs.get(&to).cloned()).flatten()
     }
 }

@@ -1,4 +1,4 @@
-//! Where a member can be reached, and the certificates that say so: looked at again and again, because laptops move.
+//! A member's addresses and the certificates for them. The member checks them regularly, because laptops move.
 //!
 //! An address that changes gets a new certificate of the API server, and is written into the list of members.
 
@@ -19,16 +19,16 @@ use crate::process::Process;
 use crate::seat::Seat;
 use crate::tls::ServerCertificate;
 
-/// How often the machine's addresses are looked at.
+/// The interval between checks of the machine's addresses.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// How often certificates are signed anew: they are valid for a year.
 const RENEW_EVERY: Duration = Duration::from_hours(24 * 30);
-/// How many addresses a member tells of.
+/// The most addresses that a member publishes.
 const ADDRESSES_MAX: usize = 8;
-/// An address that nobody has (RFC 5737): what a packet to it would come from is the machine's own.
+/// An unassigned address (RFC 5737). The route to it reveals the machine's own source address.
 const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// What a member shows at its socket.
+/// A member's addresses and certificates.
 pub(crate) struct Presence {
     id: MemberId,
     listening: SocketAddr,
@@ -37,7 +37,7 @@ pub(crate) struct Presence {
     addresses: Vec<IpAddr>,
     pub(crate) certificate: Arc<ServerCertificate>,
     network: Option<Arc<Network>>,
-    /// The file that says whom this member knows, for the next start.
+    /// The file that lists the known members for the next start.
     seat: Option<(DataDirectory, Seat)>,
 }
 
@@ -92,7 +92,7 @@ impl Presence {
         }
     }
 
-    /// Keeps the list of members beside the log: a start that waits for the others says from it whom it misses.
+    /// Stores the member list beside the log, so that a waiting start can name the missing members.
     fn remember(&mut self, view: &View) {
         let Some((directory, seat)) = &mut self.seat else { return };
         let members = MemberRecord::all(view);
@@ -105,7 +105,7 @@ impl Presence {
         }
     }
 
-    /// Writes the addresses into the list, where they are others than there.
+    /// Writes changed addresses into the member list.
     async fn tell(&self, process: &Process) {
         let view = process.view();
         let Some(mut record) = MemberRecord::find(&view, self.id) else { return };
@@ -123,7 +123,7 @@ impl Presence {
     }
 }
 
-/// What others are told: `ADDRESS:PORT`.
+/// The addresses to publish, as `ADDRESS:PORT`.
 pub(crate) fn told_of(listening: SocketAddr) -> Vec<String> {
     told(&addresses(listening.ip()), listening)
 }
@@ -132,7 +132,7 @@ fn told(addresses: &[IpAddr], listening: SocketAddr) -> Vec<String> {
     addresses.iter().map(|address| SocketAddr::new(*address, listening.port()).to_string()).collect()
 }
 
-/// What the API server's certificate is about.
+/// The addresses in the API server's certificate.
 fn names(addresses: &[IpAddr], listening: SocketAddr, service: IpAddr) -> Vec<IpAddr> {
     let mut names = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), advertised(listening).ip(), service];
     names.extend(addresses);
@@ -163,7 +163,7 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     }
     addresses.sort_unstable();
     addresses.dedup();
-    // The one that packets leave from comes first, IPv4 before IPv6.
+    // The default source address comes first, then IPv4 before IPv6.
     addresses.sort_by_key(|address| (Some(*address) != first, address.is_ipv6()));
     addresses.truncate(ADDRESSES_MAX);
     addresses
@@ -177,7 +177,7 @@ fn is_for_containers(interface: &str) -> bool {
     interface.starts_with("docker") || has_id("coracle", 8) || has_id("br-", 12)
 }
 
-/// Whether an interface joins others of this machine: Linux says so, and macOS names them so.
+/// Whether an interface is a bridge. Linux reports that, and on macOS the name shows it.
 fn is_bridge(interface: &str) -> bool {
     interface.starts_with("bridge") || Path::new("/sys/class/net").join(interface).join("bridge").exists()
 }

@@ -1,4 +1,4 @@
-//! One member's process: what every handler, task and node of it shares, and the way of a request through it.
+//! The state that a member's handlers, tasks and node share, and the path of a request through it.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,7 +44,7 @@ const LEADERS_TRIED_MAX: usize = 5;
 /// How long a member that stops waits for another one to lead.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
 
-/// What a program is asked to do with one of its members.
+/// An order to the embedding program about one of its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     /// Stop it.
@@ -53,7 +53,7 @@ pub(crate) enum Order {
     Start(MemberId),
 }
 
-/// What ends a request's way through the API server.
+/// The API server's final result for a request.
 #[derive(Debug)]
 pub(crate) enum Answer {
     /// A whole response.
@@ -66,7 +66,7 @@ pub(crate) enum Answer {
     Tunnel(TunnelSpec),
 }
 
-/// How clients and other machines get in, and what each of them may take.
+/// Authentication, admission and limits for clients and joining machines.
 #[derive(Debug)]
 pub(crate) struct Access {
     pub(crate) authenticator: Authenticator,
@@ -95,19 +95,19 @@ pub(crate) struct Standing {
 /// The program that a member runs in, with all its members.
 #[derive(Debug)]
 pub(crate) struct Program {
-    /// What the program is asked to do with its members.
+    /// The queue of orders to the embedding program.
     pub(crate) orders: mpsc::Sender<Order>,
     /// Whether it has one member.
     pub(crate) is_single: bool,
     /// The ports that its members hold for Services.
     pub(crate) open_ports: Arc<OpenPorts>,
-    /// Why a member could not go on, the first of them.
+    /// The reason of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
     /// Cancelled when every member stops.
     pub(crate) shutdown: CancellationToken,
 }
 
-/// What the parts of a member share.
+/// The state that the parts of a member share.
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) clock: Clock,
@@ -133,7 +133,7 @@ pub(crate) struct Process {
     pub(crate) program: Program,
     /// Cancelled when this member stops.
     pub(crate) shutdown: CancellationToken,
-    /// What writes of guests' keys that are under way add.
+    /// The guests' key-value writes in flight.
     pub(crate) key_values: KeyValues,
 }
 
@@ -153,8 +153,7 @@ impl Process {
         self.rng.lock().expect("nothing panics while it draws").fork()
     }
 
-    /// Before this member stops: if it leads and another member can, waits until that one does, a second at most. A cluster that is
-    /// told so goes on without the silence after which it would notice.
+    /// Transfers the leadership before this member stops, and waits at most a second for it. That spares the cluster an election timeout.
     pub(crate) async fn hand_over(&self) {
         let mut leads = self.standing.leads.clone();
         if !*leads.borrow() || self.shutdown.is_cancelled() || !self.has_heir().await {
@@ -175,7 +174,7 @@ impl Process {
         status.await.is_ok_and(|status| is_heir(&status))
     }
 
-    /// Something that this member cannot go on with: it stops, and the whole process when it has no other.
+    /// Stops this member after a fatal error, and the process if it has no other member.
     pub(crate) fn fail(&self, why: String) {
         tracing::error!(why, "a member stops");
         let _ = self.program.failure.set(why);
@@ -192,7 +191,7 @@ impl Process {
 
     async fn answer_in_term(&self, request: Request, term: Option<u64>, mut turn: Option<&mut Turn>) -> Answer {
         let mut waits = term.is_none() && needs_read(&request) && !self.standing.alone.load(Ordering::Relaxed);
-        // A write need not wait: see ``may_prove_itself``. What comes of it otherwise is found again in an up to date view.
+        // A write need not wait: see `may_prove_itself`. With any other result, the request runs again on a current view.
         let again = (waits && may_prove_itself(&request)).then(|| request.clone());
         if waits && again.is_none() {
             if let Err(status) = self.read().await {
@@ -251,7 +250,7 @@ impl Process {
         }
     }
 
-    /// What the nodes of the cluster use, those of this process first.
+    /// The usage of the cluster's nodes, this process's first.
     async fn usage(&self) -> serde_json::Value {
         let mut usages = self.nodes.usage.all();
         usages.extend(self.peers.usage().await);
@@ -314,7 +313,7 @@ impl Process {
         }
     }
 
-    /// Proposes, again where it is certain that nothing was done: while nobody leads, a client waits like one that reads.
+    /// Proposes, and retries when the proposal certainly had no effect. Without a leader, a writer waits like a reader.
     pub(crate) async fn propose_to_a_leader(
         &self,
         transaction: Transaction,
@@ -361,7 +360,7 @@ impl Process {
 
     async fn submit(&self, transaction: Transaction) -> Result<oneshot::Receiver<Settled>, Status> {
         if let Some(why) = self.standing.quorum.why() {
-            // Nothing may come about later that the client was told is refused.
+            // A refused write must not take effect later.
             return Err(quorum::refused(&why));
         }
         let (reply, settled) = oneshot::channel();
@@ -369,7 +368,7 @@ impl Process {
         Ok(settled)
     }
 
-    /// What became of a transaction; `None`: there was no leader to take it, and nothing was or will be done of it.
+    /// A transaction's outcome. `None`: no leader took it, and it will never take effect.
     async fn settled_by(
         &self,
         settled: oneshot::Receiver<Settled>,

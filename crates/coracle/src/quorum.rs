@@ -1,6 +1,6 @@
-//! What a member does without a majority: it says so at once, and answers what it can from the last state that it has.
+//! A member without a majority reports that at once, and answers some reads from its last state.
 //!
-//! Without this a request waits for a leader until its own time is over, and the owner of a laptop sees nothing of the pods that run on it.
+//! Otherwise each request would time out waiting for a leader, and a laptop's owner could not see its running pods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const LED_LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How many looks in a row find no majority before requests are refused: an election in a healthy group takes less.
 const LOOKS: u32 = 4;
 
-/// What this member knows of its group, and whether it is cut off from it.
+/// This member's Raft group, and whether the member is cut off from it.
 #[derive(Debug)]
 pub(crate) struct Quorum {
     group: watch::Sender<Group>,
@@ -94,7 +94,7 @@ impl Quorum {
             let mut looks = 0;
             loop {
                 let now = group.borrow_and_update().clone();
-                // A member without a vote stands for no election, so it keeps a leader that is gone: the connection tells.
+                // A learner starts no election, so it keeps a lost leader. Only the connection shows the loss.
                 let is_led = now.leader.is_some_and(|leader| leader == network.me || network.reaches(leader));
                 if is_led || now.voters.is_empty() {
                     looks = 0;
@@ -139,20 +139,20 @@ fn without(network: &Network, missing: &[MemberId]) -> String {
     format!("no majority of the members is there: {} {verb} not answer", names.join(", "))
 }
 
-/// What a client hears that a member without a majority refuses. It has no `Retry-After`: clients that repeat a request for that reason would
-/// keep their users waiting.
+/// The refusal of a member without a majority. It has no `Retry-After`: clients that repeat a request for that reason would keep their users
+/// waiting.
 pub(crate) fn refused(why: &str) -> Status {
     let message = format!("{why}; until then this member changes nothing, and shows its last state to kubectl alone");
     Status::failure(503, Some(Reason::ServiceUnavailable), message)
 }
 
-/// The same for a write that may still come about.
+/// The same for a write that may still take effect.
 pub(crate) fn unknown(why: &str) -> Status {
     let message = format!("{why}; whether the change is made shows when a majority is there again");
     Status::failure(504, Some(Reason::Timeout), message)
 }
 
-/// Whether a request is a person's look at things. A controller must not act on an old state, and a person is told that it is old.
+/// Whether a request is a read by a person. A controller must not act on stale state, but a person gets a warning.
 fn is_a_look(request: &Request) -> bool {
     let agent = request.user_agent.as_deref().unwrap_or_default();
     let by_hand = agent.starts_with("kubectl") || agent.starts_with("coracle/");
@@ -162,8 +162,7 @@ fn is_a_look(request: &Request) -> bool {
 }
 
 impl Process {
-    /// Answers a look at things from the last state that this member has, with a warning that it is old. `None`: the request is none, or
-    /// needs more than a state.
+    /// Answers a person's read from the last state, with a warning. `None`: the request is no such read, or needs more than the state.
     pub(crate) fn answer_from_last(&self, request: &Request) -> Option<Answer> {
         if !is_a_look(request) {
             return None;

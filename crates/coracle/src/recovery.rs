@@ -12,19 +12,19 @@ use coracle_store::{Entry, Store, StoreOptions};
 use crate::tls::random_token;
 use crate::{Error, ErrorKind, restart};
 
-/// What became of a survivor.
+/// The result of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovered {
     /// Which member it was.
     pub member: u64,
-    /// The last entry of its log: what the cluster wrote behind it is lost.
+    /// The survivor's last log index. Later entries are lost.
     pub index: u64,
     /// That entry's term.
     pub term: u64,
     /// The last entry that it knew to be decided. Entries between this and the last are kept: some may have been answered.
     pub commit: u64,
-    /// The time of the last entry, RFC 3339: what was written later is lost.
+    /// The time of the last entry, RFC 3339: later writes are lost.
     pub time: String,
     /// The revision that the cluster begins with.
     pub revision: u64,
@@ -44,15 +44,13 @@ struct Survivor {
     raft: Restored,
 }
 
-/// Makes a one-member cluster of what a data directory holds: everything in its log is applied, every other member counts as removed,
-/// the cluster gets another incarnation, and its revision jumps, so that clients list again. Where several members share the
-/// directory the one with the newest log is taken, or `member`. The other members must never be started again with what they have:
-/// they would go on as the cluster that this one was.
+/// Turns a data directory into a one-member cluster. Recovery applies the whole log and marks every other member as removed. The
+/// cluster gets a new incarnation, and its revision jumps, so clients list again. In a shared directory the survivor is `member`, or
+/// the member with the newest log. Never start the other members with their old data: they would continue the old cluster.
 ///
 /// # Errors
 ///
-/// When a process uses the directory, it is none of a cluster's, nothing in it can be read, or it cannot be written. It can be tried
-/// again then, and nothing is lost.
+/// When the directory is in use, is not a cluster's, or cannot be read or written. A failure loses nothing, and you can try again.
 pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error> {
     if !directory.join(MARK).exists() {
         let message = format!("{} is no data directory of a cluster", directory.display());
@@ -116,7 +114,7 @@ fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> 
         }
     }
     let time = store.view().time();
-    // A directory that several members shared becomes that of one, which is the first. A machine's own member stays who it is.
+    // The survivor of a shared directory becomes member 1. A machine's own member keeps its id.
     let first = if survivor_shared { MemberId(1) } else { id };
     let known = MemberRecord::find(&store.view(), id);
     let record =
@@ -145,8 +143,8 @@ fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> 
 ///
 /// # Errors
 ///
-/// When the directory is none of a cluster's, is in use, or cannot be read or written. Nothing is lost then: the new key and the old
-/// ones stay in the file until everything is sealed anew, and it can be tried again.
+/// When the directory is not a cluster's, is in use, or cannot be read or written. You can try again: the file keeps the old and new
+/// keys until everything is resealed.
 pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     coracle_disk::rotate_keys(directory).map_err(Error::from)
 }
@@ -155,17 +153,17 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// When the directory is none of a cluster's, or cannot be deleted.
+/// When the directory is not a cluster's, or cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     coracle_disk::delete_data(directory).map_err(Error::from)
 }
 
-/// Deletes what containers left in a cluster's data directory: they write as users whose files this process may not delete. The Docker Engine
-/// at this socket does it then. The cluster must not run.
+/// Deletes the files that containers left in a cluster's data directory: they write as users whose files this process may not delete. The
+/// Docker Engine at this socket does it then. The cluster must not run.
 ///
 /// # Errors
 ///
-/// When the Engine cannot be reached, or says why something stays.
+/// When the Engine is unreachable or fails to delete a file.
 #[cfg(feature = "docker")]
 pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
     let removed = coracle_runtime_docker::remove_files(socket.to_owned(), directory.join("docker")).await;

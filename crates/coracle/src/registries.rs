@@ -1,6 +1,6 @@
-//! How registries are reached: a file in the form of k3s' `registries.yaml`, and the logins of the user who runs the program.
+//! Registry settings: a file in the format of k3s' `registries.yaml`, and the current user's logins.
 //!
-//! What cannot be honoured is refused when the file is read, so that nothing is thought to hold that does not.
+//! The reader refuses unsupported settings instead of ignoring them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use crate::{Error, ErrorKind};
 
-/// How long a credential helper may take: it may ask the user something, who is not there.
+/// How long a credential helper may take: it may prompt an absent user.
 const HELPER_WAIT: Duration = Duration::from_secs(10);
 /// The name that docker's files have for its own registry.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
@@ -79,8 +79,7 @@ impl Registries {
     ///
     /// # Errors
     ///
-    /// When it cannot be read, has a key that is not known, or asks for what is not there: client certificates, endpoints
-    /// with a path.
+    /// When the file is unreadable, or has an unknown key or an unsupported setting: client certificates, endpoints with a path.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let invalid =
             |why: String| Error::new(ErrorKind::Invalid, format!("the registries file {}: {why}", path.display()));
@@ -173,12 +172,12 @@ impl Auth {
     }
 }
 
-/// Pushes a WebAssembly module or component, binary or text, to the registry of its name as the artifact that Wasm runtimes pull
-/// (`application/vnd.wasm.config.v0+json`), as the user whom docker's configuration names; the digest of its manifest.
+/// Pushes a WebAssembly module or component, binary or text, and returns the manifest's digest. The artifact has the type
+/// `application/vnd.wasm.config.v0+json`. Docker's configuration gives the login.
 ///
 /// # Errors
 ///
-/// When the name is none, the bytes are no WebAssembly, or the registry does not take them.
+/// When the name is invalid, the bytes are no WebAssembly, or the registry does not take them.
 pub async fn push_image(name: &str, bytes: &[u8], registries: &Registries) -> Result<String, Error> {
     let created = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let created = coracle_base::Timestamp::EPOCH + Duration::from_secs(created.as_secs());
@@ -187,7 +186,7 @@ pub async fn push_image(name: &str, bytes: &[u8], registries: &Registries) -> Re
     pushed.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
 }
 
-/// As whom the user who runs this program asks for an image: docker's configuration and its credential helpers.
+/// The current user's logins for an image, from Docker's configuration and credential helpers.
 pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
     let image = image.to_owned();
     let asked = tokio::task::spawn_blocking(move || docker_logins(&image));
@@ -226,7 +225,7 @@ fn docker_logins(image: &str) -> Vec<Login> {
             }
         }
         Err(CredentialRetrievalError::NoCredentialConfigured | CredentialRetrievalError::ConfigNotFound) => {}
-        // What a helper printed may hold a secret.
+        // A helper's output may hold a secret.
         Err(CredentialRetrievalError::HelperFailure { helper, .. }) => {
             tracing::debug!(helper, registry, "the credential helper has nothing for the registry");
         }

@@ -1,4 +1,4 @@
-//! What a member begins with when it starts again: its log, and the state that its last snapshot holds.
+//! The stored state of a restarting member: its log and its last snapshot.
 
 use coracle_disk::{DataDirectory, Found, LogFile};
 use coracle_engine::Restored;
@@ -7,13 +7,13 @@ use coracle_store::{Entry, Store, StoreOptions};
 
 use crate::{Error, ErrorKind};
 
-/// A log that was opened, and what its member had.
+/// An opened log with its member's stored state.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) log: LogFile,
-    /// Whose log it is; `None` for one that was never written.
+    /// The log's member; `None` for a log that was never written.
     pub(crate) member: Option<MemberId>,
-    /// What the member begins with; `None` before it was ever started.
+    /// The member's initial state; `None` before its first start.
     pub(crate) restored: Option<Restored>,
 }
 
@@ -46,7 +46,7 @@ fn restored(directory: &DataDirectory, found: Found, options: &StoreOptions) -> 
     Ok(Restored { store: store.transpose()?, raft })
 }
 
-/// What a member of an in-memory cluster begins with.
+/// The initial state of a member of an in-memory cluster.
 pub(crate) fn in_memory(found: Found, options: &StoreOptions) -> Restored {
     let store = found.state.map(|state| Store::restore(options.clone(), &state).expect("this process encoded it"));
     Restored { store, raft: found.raft }

@@ -1,6 +1,6 @@
-//! Which member a data directory is: its id and name, and whom it knew when it was last written.
+//! The member of a data directory: its id, its name, and its last known peers.
 //!
-//! A plain file beside the log. It says nothing secret, and is read before anything of the log is.
+//! A plain file beside the log. It holds no secret, and a start reads it before the log.
 
 use std::fs;
 use std::net::SocketAddr;

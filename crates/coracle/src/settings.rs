@@ -1,4 +1,4 @@
-//! What a cluster's user has set for all of it: reading it, and writing it into the replicated state.
+//! Reads and writes the cluster-wide settings in the replicated state.
 
 use coracle_api::settings::{ClusterSettings, SettingsObject};
 use coracle_api::{Attributes, Status, canonical_json};
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::process::Process;
 
-/// How often a change is tried, where others change it at the same time.
+/// The attempts to change the settings under concurrent writes.
 const TRIES: u32 = 5;
 
 /// The settings.
@@ -15,7 +15,7 @@ pub(crate) fn of(view: &View) -> ClusterSettings {
     view.typed::<SettingsObject>(&ClusterSettings::key()).map_or_else(ClusterSettings::default, |object| object.spec)
 }
 
-/// Changes those that are named, and says what holds then.
+/// Changes the named settings and returns all of them.
 pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSettings, Status> {
     let asked: Value = serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
     let known = serde_json::to_value(ClusterSettings::default()).unwrap_or_default();

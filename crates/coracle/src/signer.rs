@@ -1,7 +1,7 @@
 //! Kubernetes' three signers: the leader issues a certificate for each approved CertificateSigningRequest that names one.
 //!
-//! They approve nothing. They run in the driver because they need the authority's key and the system's randomness.
-//! Source of the rules: <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#kubernetes-signers>.
+//! The signers approve nothing. They run in the driver because they need the authority's key and the system's randomness. Source of
+//! the rules: <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#kubernetes-signers>.
 
 mod certificate;
 

@@ -119,12 +119,12 @@ pub(crate) async fn start(options: ClusterBuilder) -> Result<Cluster, Error> {
     start_members(site, listeners).await
 }
 
-/// Starts the members of a process: first their brains, and what belongs to them once the cluster can be used.
+/// Starts the members of a process: first their brains, and their other parts once the cluster can be used.
 async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Cluster, Error> {
     let mut members = BTreeMap::new();
     for id in site.members() {
         let mut member = Member::begin(&site, id, listeners.get(&id).map(|(_, address)| *address))?;
-        // This member can be asked nothing before it hears the members on other machines.
+        // This member can answer nothing before it hears its remote peers.
         if site.peers.network().is_some()
             && let Some((listener, address)) = listeners.remove(&id)
         {
@@ -147,8 +147,8 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
     Ok(cluster)
 }
 
-/// Whether the bootstrap has made what members and nodes read once at their start: with that the cluster can be used. The list of members is
-/// written after the first start. From then on a user may have deleted the Service of the cluster's DNS.
+/// Whether the bootstrap has created the objects that members and nodes read at their start. The cluster is then usable. The list of members
+/// is written after the first start. From then on a user may have deleted the Service of the cluster's DNS.
 pub(crate) fn is_bootstrapped(view: &View) -> bool {
     let has_service = |namespace, name| view.object(&ObjectKey::new(SERVICES, namespace, name)).is_some();
     has_service("default", "kubernetes")
@@ -166,7 +166,7 @@ pub(crate) fn name_of(options: &ClusterBuilder, id: MemberId) -> String {
     if options.members_or_one() == 1 { name } else { format!("{name}-{}", id.0) }
 }
 
-/// Refuses options that do not go together.
+/// Refuses conflicting options.
 fn check(options: &ClusterBuilder) -> Result<(), Error> {
     let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
     let Ok(runtime) = Handle::try_current() else {
@@ -231,8 +231,8 @@ async fn listen(options: &ClusterBuilder) -> Result<Listeners, Error> {
     Ok(listeners)
 }
 
-/// The seat of a directory whose member can have others on other machines: the one that the directory names, the founder's, or one that
-/// another member gives now. `None` where no member can join.
+/// The seat of a member that can have remote peers: the stored one, the founder's, or a new one from joining. `None` where no member
+/// can join.
 async fn take_seat(
     options: &ClusterBuilder,
     directory: Option<&DataDirectory>,

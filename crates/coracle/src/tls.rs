@@ -113,7 +113,7 @@ impl Authority {
         CertifiedKey::from_der(chain, private, &provider()).map_err(|e| Error::tls(&e))
     }
 
-    /// The authority's certificate as what is trusted.
+    /// A root store that trusts only this authority.
     pub(crate) fn roots(&self) -> Result<Arc<RootCertStore>, Error> {
         let mut roots = RootCertStore::empty();
         let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes()).map_err(|e| Error::tls(&e))?;
@@ -148,7 +148,7 @@ impl ServerCertificate {
         Ok(())
     }
 
-    /// What the API server's socket speaks TLS with: users may show a certificate of the authority, and it is no duty.
+    /// The TLS configuration of the API server. A client certificate of the authority is optional.
     pub(crate) fn config(self: &Arc<Self>) -> Result<Arc<rustls::ServerConfig>, Error> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.authority.roots()?, provider())
             .allow_unauthenticated()
@@ -273,7 +273,7 @@ pub(crate) fn name(common: &str, organization: Option<&str>) -> DistinguishedNam
     name
 }
 
-/// From an hour ago, so that a clock that is a little behind accepts it, for so many days.
+/// A validity of `days`, backdated by an hour for clocks that are behind.
 fn validity(days: i64) -> (time::OffsetDateTime, time::OffsetDateTime) {
     let now = time::OffsetDateTime::now_utc();
     (now - time::Duration::hours(1), now + time::Duration::days(days))

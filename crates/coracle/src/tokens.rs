@@ -1,6 +1,6 @@
 //! Signing ServiceAccount tokens and checking their signatures: JSON Web Tokens (RFC 7519) with ES256 (RFC 7518, section 3.4).
 //!
-//! What is claimed and whether the claims still hold is `coracle-apiserver`'s business; here is the key alone.
+//! `coracle-apiserver` makes and checks the claims. This module has only the key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -15,16 +15,16 @@ use sha2::{Digest as _, Sha256};
 use crate::tls::new_key;
 use crate::{Error, ErrorKind};
 
-/// The longest token that is looked at, in bytes: they come with every request, from anybody.
+/// The longest accepted token, in bytes. Any client can send one with every request.
 const TOKEN_MAX: usize = 16 << 10;
 
-/// What a key of another kind means.
+/// The message for a key of another type.
 const NOT_OURS: &str = "the key of ServiceAccount tokens is not one of P-256: no cluster ever ran with it, so begin with a new data directory";
 
 /// The key of a cluster's tokens.
 pub(crate) struct TokenKey {
     pair: EcdsaKeyPair,
-    /// Tells the key from others: `kid`.
+    /// The key's id: `kid`.
     id: String,
     pem: String,
 }

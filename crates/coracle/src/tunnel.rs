@@ -26,11 +26,11 @@ use crate::logs::{Instance, LogQuery, LogStore};
 use crate::peers::Network;
 use crate::process::Process;
 
-/// What is spoken in a WebSocket with a log: its bytes, or for browsers text. A client that names nothing gets bytes.
+/// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing gets bytes.
 const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
 const BASE64_LOG: &str = "base64.binary.k8s.io";
 
-/// Joins a client to what its request turned into. The body is that of a request to be passed on.
+/// Connects a client to its tunnel. The body belongs to a proxied request.
 pub(crate) async fn respond(
     process: &Arc<Process>,
     tunnel: TunnelSpec,
@@ -73,8 +73,7 @@ pub(crate) async fn respond(
     }
 }
 
-/// The member on another machine that has what a request turned into, where it is not here. Requests to be passed on to a pod are
-/// not: the dialer reaches it from anywhere.
+/// The remote member that must serve a tunnel, if any. A proxied request needs none, because the Dialer reaches a pod from every member.
 pub(crate) fn elsewhere(process: &Process, tunnel: &TunnelSpec) -> Option<(Arc<Network>, MemberId)> {
     match tunnel {
         TunnelSpec::Log { node, .. } | TunnelSpec::PortForward { node, .. } | TunnelSpec::Session { node, .. } => {

@@ -1,5 +1,5 @@
-//! What the nodes of this process use: the last two readings of each, and the rates between them. It measures the machine, and decides
-//! nothing.
+//! The resource usage of this process's nodes: the last two readings of each, and the rates between them. It measures the machine, and
+//! decides nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use coracle_base::Now;
 use coracle_node::Heartbeat;
 use coracle_node::runtime::Usage;
 
-/// What `/proc/stat` counts in a second: `USER_HZ`, the same on every Linux.
+/// The ticks a second of `/proc/stat`: `USER_HZ`, the same on every Linux.
 const TICKS: u64 = 100;
 
 /// The readings of all nodes.
@@ -41,8 +41,8 @@ impl Book {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node's heartbeat: it carries what its containers used when the one before was sent. `machine` is what the machine uses, where
-    /// that is to be the node's use; otherwise it is the sum of its containers'.
+    /// Records a heartbeat, which carries the container usage as of the previous heartbeat. The node's usage is `machine` if given,
+    /// and otherwise the sum of its containers.
     pub(crate) fn record(&self, node: &str, now: Now, heartbeat: &Heartbeat, machine: Option<Usage>) {
         let mut nodes = self.nodes();
         let Some(page) = nodes.get_mut(node) else {
@@ -67,7 +67,7 @@ impl Book {
         self.nodes().remove(node);
     }
 
-    /// What is known of all nodes.
+    /// The usage of all nodes.
     pub(crate) fn all(&self) -> Vec<NodeUsage> {
         self.nodes().values().filter_map(|page| page.rates.clone()).collect()
     }
@@ -86,7 +86,7 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
         .containers
         .iter()
         .filter_map(|(id, after)| {
-            // `<pod>/<container>/<instance>`: one that was started again begins anew.
+            // `<pod>/<container>/<instance>`: a restarted container counts from zero.
             let (pod, name) = id.rsplit_once('/')?.0.rsplit_once('/')?;
             let rates = between(last.containers.get(id)?, after);
             Some(ContainerRates { pod: pod.into(), name: name.to_owned(), rates })
@@ -107,8 +107,7 @@ fn a_second(nanos: u64, window: Duration) -> u64 {
     u64::try_from(rate).unwrap_or(u64::MAX)
 }
 
-/// What the machine has used of its processors since it started, and of its memory now without what could be had back at once; `None` where
-/// the system does not say.
+/// The machine's CPU time since boot, and its used memory without reclaimable pages. `None` if the system does not report them.
 pub(crate) fn machine() -> Option<Usage> {
     let (stat, memory) = (fs::read_to_string("/proc/stat").ok()?, fs::read_to_string("/proc/meminfo").ok()?);
     read(&stat, &memory)

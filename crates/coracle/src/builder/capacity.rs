@@ -5,17 +5,16 @@ use coracle_node::Capacity;
 use crate::ClusterBuilder;
 
 impl ClusterBuilder {
-    /// What a node has to give: thousandths of a core, bytes of memory, pods. The default is what the machine has, and 110 pods.
+    /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the machine's size, and 110 pods.
     ///
-    /// A new node that runs more than 127 pods as WebAssembly, or as containers, has addresses for all of them as long as the cluster's
-    /// range has room. Ten thousand pods is the most that runs.
+    /// A new node with more than 127 pods gets a larger address range, if the cluster's range has room. The maximum is ten thousand pods.
     #[must_use]
     pub fn node_capacity(mut self, cpu_millis: u64, memory: u64, pods: u32) -> Self {
         self.capacity = Some(Capacity { cpu_millis, memory, pods });
         self
     }
 
-    /// How many pods a node runs, whatever else it has to give: the kubelet's `maxPods`. Fake nodes are not asked.
+    /// The most pods of a node: the kubelet's `maxPods`. Fake nodes ignore it.
     ///
     /// A node that is in the cluster already keeps its range of addresses; a pod for which there is none left waits.
     #[cfg(feature = "wasm")]
@@ -25,7 +24,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// What a node that runs pods has, where nothing else is said.
+    /// The capacity of a real node, with `usual` as the default.
     #[cfg(feature = "wasm")]
     pub(crate) fn capacity_or(&self, usual: impl FnOnce() -> Capacity) -> Capacity {
         let capacity = self.capacity.unwrap_or_else(usual);

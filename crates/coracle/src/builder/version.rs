@@ -1,4 +1,4 @@
-//! Which version of Coracle a cluster's members take themselves for. What that means is decided in the engine.
+//! The version of Coracle that a cluster's members claim. The engine decides its effects.
 
 use super::ClusterBuilder;
 use crate::FEATURE_LEVEL;

@@ -1,5 +1,5 @@
-//! Coracle's own routes beside Kubernetes': metrics, the images of the node, the members, certificates of users, backups. Who may use them the roles say:
-//! by default `system:masters` all of them, and `system:monitoring` the metrics.
+//! Coracle's own routes beside Kubernetes': metrics, the images of the node, the members, certificates of users, backups. RBAC guards them: by
+//! default `system:masters` may use all, and `system:monitoring` the metrics.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::join::{self, CA_PATH, JOIN_PATH};
 use crate::process::{Order, Process};
 use crate::settings;
 
-/// Users of this group may do everything. What leads to the same power is for them alone, whatever roles say.
+/// Users of this group may do everything. Routes that grant equal power require this group, regardless of roles.
 const MASTERS: &str = "system:masters";
 /// How long the name of an image or a user may be.
 const NAME_MAX: usize = 512;
-/// How often a change of a member is tried, where others change it at the same time.
+/// The attempts to change a member's record under concurrent writes.
 const CHANGE_TRIES: u32 = 5;
 /// The body of a request for a user's certificate, and for how many days one is signed.
 const USER_BYTES_MAX: usize = 64 << 10;
@@ -146,7 +146,7 @@ pub(super) async fn serve(
     }
 }
 
-/// What a machine asks that wants to join: which cluster this is, and to be let in. Everybody may ask.
+/// Answers a joining machine, which asks for the cluster's authority and for admission. These routes need no user.
 pub(super) async fn let_in(process: &Process, parts: &Parts, body: Body) -> Result<Response<Body>, Status> {
     match (parts.uri.path(), &parts.method) {
         (CA_PATH, &Method::GET) => {
@@ -176,7 +176,7 @@ async fn members(process: &Process) -> Value {
     if records.is_empty()
         && let Some(network) = process.peers.network()
     {
-        // After a start the view is empty until a leader is there, and the list is wanted most while none is.
+        // After a start the view is empty until a leader exists, and users need the list most without a leader.
         records = network.roster.records();
     }
     let records = records.into_iter().filter(stays);
@@ -196,7 +196,7 @@ async fn member(process: &Process, record: MemberRecord, level: Option<u32>) -> 
     })
 }
 
-/// Looks for other members at the address of the query, where a user knows that one is.
+/// Looks for other members at the address that a user gave in the query.
 async fn meet(process: &Process, parts: &Parts) -> Result<Value, Status> {
     let pairs = query(parts.uri.query().unwrap_or_default());
     let address = pairs.iter().find(|(key, _)| key == "address").map(|(_, value)| value.as_str()).unwrap_or_default();
@@ -210,7 +210,7 @@ async fn meet(process: &Process, parts: &Parts) -> Result<Value, Status> {
     Ok(json!({ "id": met, "name": name }))
 }
 
-/// Changes what a member is to be. The leader brings the group to it.
+/// Changes a member's desired role. The leader then changes the Raft group.
 async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result<(), Status> {
     for _ in 0..CHANGE_TRIES {
         let view = process.view();
@@ -232,7 +232,7 @@ async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result
     Err(Status::failure(409, Some(Reason::Conflict), "the member is changed by others at the same time; try again"))
 }
 
-/// Stops this process once another member leads, so that whoever asked has his answer first.
+/// Stops this process once another member leads, so that the client gets its answer first.
 fn stop_soon(process: &Arc<Process>) {
     let process = Arc::clone(process);
     tokio::spawn(async move {
@@ -241,7 +241,7 @@ fn stop_soon(process: &Arc<Process>) {
     });
 }
 
-/// Stops a member: of this process by whoever started it, on another machine by asking it to shut down.
+/// Stops a member. The embedding program stops a local one, and a remote one gets a shutdown request.
 async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> Result<Response<Body>, Status> {
     let member = named_member(&process.view(), parts)?;
     let Some(network) = process.peers.network() else {
@@ -257,7 +257,7 @@ async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> 
     network.pass_on(member.id, user, &mut parts, Body::empty(), None).await
 }
 
-/// Has the program do something with a member of its own.
+/// Asks the embedding program to stop or start one of its members.
 fn order(process: &Process, order: Order, member: &MemberRecord) -> Result<(), Status> {
     if process.peers.network().is_some() {
         let message = format!("member {} is started where its data is: `coracle up` on {}", member.id.0, member.name);
@@ -274,7 +274,7 @@ fn stays(record: &MemberRecord) -> bool {
     record.wants != Wants::Removed
 }
 
-/// Who is removed has no node any more: its pods are replaced.
+/// Deletes a removed member's node, so that controllers replace its pods.
 async fn forget_node(process: &Process, name: &str) -> Result<(), Status> {
     let user = UserInfo::admin("system:coracle:members");
     let request = Request::new(coracle_api::Method::Delete, format!("/api/v1/nodes/{name}"), user);
@@ -298,7 +298,7 @@ async fn transfer_lead(process: &Process, parts: &Parts) -> Result<(), Status> {
     sent.map_err(|_| Status::internal("the member is stopping"))
 }
 
-/// Refuses a client that is not in `system:masters`; `because` says what it would gain.
+/// Refuses a client that is not in `system:masters`; `because` names the power that it would gain.
 fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
     if client.groups.iter().any(|group| group == MASTERS) {
         return Ok(());
@@ -332,8 +332,8 @@ fn sign_user(process: &Process, client: &UserInfo, body: &[u8]) -> Result<Value,
     Ok(json!({ "certificate": signed.certificate, "expires": signed.expires.rfc3339() }))
 }
 
-/// A backup, as a stream: of the cluster's keys, so that it is for those alone who may do everything anyway. The body may have a
-/// `passphrase` to seal it with.
+/// Streams a backup. It contains the cluster's keys, so only `system:masters` may take it. The body may have a `passphrase` to
+/// seal it with.
 async fn snapshot(process: &Arc<Process>, user: &UserInfo, body: &[u8]) -> Result<Response<Body>, Status> {
     check_is_master(user, "a backup has the keys of the cluster")?;
     let asked: Value = match body {

@@ -1,4 +1,4 @@
-//! What the audit log is told of a request on its way through.
+//! Reports the stages of a request to the audit log.
 
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ impl Audited {
         self.0.as_ref().is_some_and(|recording| recording.record.keeps_answers())
     }
 
-    /// It is answered with a whole response.
+    /// Notes a complete response.
     pub(super) fn answered(&mut self, response: &coracle_api::Response) {
         let Some(recording) = &mut self.0 else { return };
         recording.record.annotate(&response.annotations);
@@ -66,14 +66,14 @@ impl Audited {
         recording.answered = Some(answered.unwrap_or_else(|| Answered::Code(response.status, object())));
     }
 
-    /// It is answered with a stream.
+    /// Notes a streamed response.
     pub(super) fn streams(&mut self) {
         if let Some(recording) = &mut self.0 {
             recording.is_stream = true;
         }
     }
 
-    /// What is known of the answer when its head goes out. The end of a stream is recorded when its body is dropped.
+    /// Records the response when its head is sent. The end of a stream is recorded when its body is dropped.
     pub(super) async fn ended(self, answer: Result<Response<Body>, Status>) -> Result<Response<Body>, Status> {
         let Some(mut recording) = self.0 else { return answer };
         let answered = match (&answer, recording.answered.take()) {
@@ -106,7 +106,7 @@ impl Drop for Ending {
     }
 }
 
-/// Somebody whom nobody knows was sent away.
+/// Records a request that failed authentication.
 pub(super) async fn sent_away(process: &Arc<Process>, parts: &Parts, id: &str, status: Status) -> Status {
     let nobody = UserInfo::default();
     let mut audited = Audited::begin(process, parts, id, parts.uri.path(), &nobody).await;

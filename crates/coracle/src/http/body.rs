@@ -13,17 +13,16 @@ use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LEN
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, Version};
 
-/// From this size on an answer to a GET is compressed for who accepts it (Kubernetes' `defaultGzipThresholdBytes`).
+/// From this size on an answer to a GET is compressed if the client accepts gzip (Kubernetes' `defaultGzipThresholdBytes`).
 const GZIP_BYTES: usize = 128 << 10;
 /// Kubernetes' `defaultGzipContentEncodingLevel`.
 const GZIP_LEVEL: u32 = 1;
-/// What is compressed at one time at most: about a millisecond's work.
+/// The most bytes to compress at once: about a millisecond's work.
 const GZIP_PIECE_BYTES: usize = 256 << 10;
-/// A frame of HTTP/2 has 16,384 bytes unless the client asks for more, and its head takes nine: so a frame fills one TLS
-/// record, where it would need another for its last nine bytes.
+/// An HTTP/2 frame has 16,384 bytes by default, plus a header of nine. With this size, a frame fits exactly one TLS record.
 const FRAME_BYTES: usize = 16_384 - 9;
 
-/// An answer to whoever asks without saying how.
+/// A response without content negotiation.
 pub(crate) fn plain(response: coracle_api::Response) -> Response<Body> {
     let length = length(&response);
     let coracle_api::Response { status, headers, mut body, .. } = response;
@@ -47,7 +46,7 @@ pub(crate) fn respond(response: coracle_api::Response, parts: &Parts) -> Respons
     plain(coracle_api::Response { status, headers, body, ..Default::default() })
 }
 
-/// The same body, with something that is dropped when it ends.
+/// The same body, which drops `held` when it ends.
 pub(crate) fn holding<T: Send + 'static>(body: Body, held: Option<T>) -> Body {
     let Some(held) = held else { return body };
     Body::from_stream(stream::unfold((body.into_data_stream(), held), |(mut pieces, held)| async move {

@@ -1,7 +1,7 @@
-//! Turns: clients that want more than there is get it one after the other, and one that floods waits for itself alone.
+//! Fair queuing: under overload clients take turns, and a flooding client delays only itself.
 //!
-//! Slots are given in a circle of clients, not in the order of requests. So whoever asks for little waits for one slot to become
-//! free, however much others ask for.
+//! The queue gives slots to clients round-robin, not in the order of requests. So a light client waits for one free slot,
+//! however many requests other clients send.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,7 +17,7 @@ const IDLE_MAX: usize = 1_000;
 /// Over how many seconds a rate is an average.
 const RATE_SECONDS: f64 = 2.0;
 
-/// Who may go on.
+/// Decides which request runs next.
 #[derive(Debug)]
 pub(crate) struct FairQueue {
     limits: Limits,
@@ -38,7 +38,7 @@ struct Client {
     running: usize,
     streams: usize,
     waiting: VecDeque<oneshot::Sender<Turn>>,
-    /// What is left of the rate, and when that was so.
+    /// The remaining tokens of the rate limit, as of the last refill.
     tokens: f64,
     at: Instant,
 }
@@ -90,14 +90,14 @@ impl FairQueue {
         if !client.spend(self.limits.rate_per_client) {
             return Err(too_many("the user makes too many requests a second"));
         }
-        // Where a slot is free nobody waits who could have it.
+        // While a slot is free, no eligible request is waiting.
         if *running < self.limits.requests && client.running < self.limits.requests_per_client {
             *running += 1;
             client.running += 1;
             return Ok(Asked::Go(Turn { queue: Arc::clone(self), client: key }));
         }
         if client.waiting.len() >= self.limits.waiting_per_client {
-            // Those that gave up are still in the queue.
+            // Cancelled requests are still in the queue.
             client.waiting.retain(|waiting| !waiting.is_closed());
         }
         if client.waiting.len() >= self.limits.waiting_per_client {
@@ -115,7 +115,7 @@ impl FairQueue {
     ///
     /// # Errors
     ///
-    /// 429 when there is none, or the client has too many.
+    /// 429 when no place is free, or the client has too many.
     pub(crate) fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPlace>, Status> {
         let mut state = self.lock();
         let State { streams, clients, .. } = &mut *state;
@@ -144,12 +144,12 @@ impl FairQueue {
         (Arc::clone(&key), clients.entry(key).or_insert_with(fresh))
     }
 
-    /// Gives free slots to who waits, a client after the other.
+    /// Gives free slots to the waiting clients in turn.
     fn give(self: &Arc<Self>) {
         let mut given = Vec::new();
         let mut state = self.lock();
         let State { running, clients, circle, .. } = &mut *state;
-        // Who has as much as one may have stays in the circle and is passed over.
+        // A client at its limit stays in the rotation and is skipped.
         let mut passed = 0;
         while *running < self.limits.requests && passed < circle.len() {
             let Some(name) = circle.pop_front() else { break };
@@ -171,7 +171,7 @@ impl FairQueue {
         }
         drop(state);
         for (waiting, turn) in given {
-            // Who gave up at this very moment gives the slot back by dropping it.
+            // If the request was just cancelled, dropping the turn returns the slot.
             let _ = waiting.send(turn);
         }
     }
@@ -313,7 +313,7 @@ mod tests {
         let refused = turns.take("a").await.unwrap_err();
         assert_eq!((refused.code, refused.details.unwrap().retry_after_seconds), (429, 1));
         turns.take("b").await.unwrap();
-        // Who gave up makes room.
+        // A cancelled request frees its place.
         drop(waiting);
         assert!(matches!(turns.ask("a").unwrap(), Asked::Wait(_)));
     }

@@ -1,4 +1,4 @@
-//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on what a stranger can hold open.
+//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated connections.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -26,13 +26,13 @@ use crate::{Error, ErrorKind};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take for the head of a request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a connection is silent before the operating system asks whether anybody is there, and how often it asks then.
+/// The idle time before TCP keepalive starts, and the interval of its probes.
 const SILENCE: Duration = Duration::from_secs(30);
 const ASK_EVERY: Duration = Duration::from_secs(10);
 /// How large the head of a request may be.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 128;
-/// How often it is looked whether bodies stall.
+/// The interval of the check for stalled bodies.
 const STALL_LOOK: Duration = Duration::from_secs(5);
 /// Streams of one HTTP/2 connection: client-go keeps a watch per kind on one.
 const STREAMS_MAX: u32 = 1000;
@@ -87,7 +87,7 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: D
     }
 }
 
-/// The handshake; and, where a member wants to be let in, its network.
+/// Does the TLS handshake. For a peer's connection, also returns the peer network.
 async fn shake_hands(doors: Doors, stream: TcpStream) -> std::io::Result<(TlsStream<TcpStream>, Option<Arc<Network>>)> {
     let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
     match doors.network.filter(|_| is_peer(&start.client_hello())) {

@@ -1,8 +1,7 @@
-//! Clients that do not take what is sent to them: a connection on which nothing moves for too long is closed.
+//! Closes the connections of clients that stop reading.
 //!
-//! There are two ways to stall. Bytes that the operating system does not take any more are seen here by the writer ([`Watched`]). A stream
-//! of HTTP/2 whose window is never opened again, while the connection answers pings, is seen by its body, which is not asked for more
-//! ([`Moving`]); whoever serves the connection looks at [`Movement::is_stalled`] now and then.
+//! A client can stall in two ways. The writer ([`Watched`]) sees a full socket buffer. The body ([`Moving`]) sees an HTTP/2 stream whose
+//! window stays closed although the connection answers pings. The connection's task polls [`Movement::is_stalled`] for that case.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +20,7 @@ use tokio::time::{Instant, Sleep};
 /// How the bodies of one connection move.
 #[derive(Debug, Default)]
 pub(crate) struct Movement {
-    /// Bodies that gave something and were not asked for more, and since when.
+    /// The bodies that have not been polled since their last frame, with that frame's time.
     given: Mutex<Given>,
     /// The connection has become a tunnel, whose two ends may be as slow as they are.
     is_tunnel: AtomicBool,
@@ -94,7 +93,7 @@ impl Drop for Moving {
     }
 }
 
-/// A connection whose writes must go on.
+/// A connection whose writes must make progress.
 #[derive(Debug)]
 pub(crate) struct Watched<S> {
     stream: S,
@@ -109,7 +108,7 @@ impl<S> Watched<S> {
         Self { stream, movement, longest, deadline: None }
     }
 
-    /// What a write came to, unless it has waited for too long.
+    /// Returns a write's result, or an error if the write has been pending too long.
     fn judge<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() || self.movement.is_tunnel.load(Ordering::Relaxed) {
             self.deadline = None;

@@ -28,7 +28,7 @@ pub(super) async fn image(process: &Arc<Process>, name: String, body: Body) -> R
     imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))?
 }
 
-/// The beginning of a body, by which its kind is known, and what follows.
+/// Splits a body into the first bytes, which identify its format, and the rest.
 async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
     let (mut pieces, mut head) = (body.into_data_stream(), Vec::new());
     while head.len() < ARCHIVE_HEAD_BYTES {

@@ -46,8 +46,8 @@ pub(super) fn respond(
     response
 }
 
-/// The same frames over a WebSocket, each a message of text. As in Kubernetes a client has to say where it comes from, and may name one
-/// subprotocol, whichever it is: it changes nothing.
+/// The same frames as text messages of a WebSocket. As in Kubernetes, the client must send an origin. It may name any one subprotocol,
+/// which has no effect.
 pub(super) fn tell(
     process: &Arc<Process>,
     watcher: Box<Watcher>,
@@ -122,7 +122,7 @@ fn join(mut frames: Vec<Bytes>) -> Bytes {
     all.freeze()
 }
 
-/// Until the watched resource changes, the watcher has something to do, or the server stops.
+/// Waits until the watched resource changes, the watcher has something to do, or the server stops.
 async fn wait(state: &mut State, polled: Revision, wake_at: Option<Instant>) {
     let clock = state.process.clock;
     let timer = async {

@@ -1,4 +1,4 @@
-//! What a request says that asks for a WebSocket, and the token of a browser, which has no other place for it.
+//! Parses WebSocket upgrade requests, including the token that a browser can send only as a subprotocol.
 
 use axum::extract::{FromRequestParts as _, WebSocketUpgrade};
 use base64::Engine as _;
@@ -9,7 +9,7 @@ use http::header::SEC_WEBSOCKET_PROTOCOL;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 
-/// What is before a bearer token among the subprotocols.
+/// The prefix of a subprotocol that carries a bearer token.
 const TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 
 fn is_asked(headers: &HeaderMap) -> bool {

@@ -1,4 +1,4 @@
-//! Asking to be let in.
+//! The joining machine's side.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ const CONNECT_WAIT: Duration = Duration::from_secs(10);
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
 /// The longest answer: a list of a thousand members.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// A name that every API server has, whatever its addresses are.
+/// A name in the certificate of every API server, at any address.
 const NAME: &str = "coracle";
 
-/// What a machine asks to join with.
+/// The options of a joining machine.
 #[derive(Clone, Debug)]
 pub(crate) struct JoinOptions {
     /// `HOST:PORT` of any member.
@@ -42,7 +42,7 @@ pub(crate) struct JoinOptions {
 }
 
 impl JoinOptions {
-    /// The address, without what belongs to a URL.
+    /// The address without the other parts of a URL.
     pub(crate) fn host_and_port(&self) -> &str {
         self.address.trim_start_matches("https://").trim_end_matches('/')
     }
@@ -155,7 +155,7 @@ async fn ask(address: &str, tls: TlsConnector, method: Method, path: &str, body:
     Err(Error::new(ErrorKind::Join, why))
 }
 
-/// Believes whoever answers: what is then said is compared with the token's hash before anything is sent.
+/// Accepts any server. The caller compares the answer with the token's hash before it sends a secret.
 #[derive(Debug)]
 struct Anybody;
 

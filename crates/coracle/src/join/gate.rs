@@ -1,4 +1,4 @@
-//! Letting machines in: a token is checked, the member put into the list, and given what the cluster proves itself with.
+//! Admits machines: checks the token, lists the new member, and sends it the cluster's credentials.
 
 use std::sync::Arc;
 
@@ -12,16 +12,16 @@ use super::{Admission, Application, token};
 use crate::identity::Identity;
 use crate::process::Process;
 
-/// How many machines are looked at at a time: strangers can ask, too.
+/// The most concurrent applications. Unauthenticated clients can send them.
 const APPLICATIONS_MAX: usize = 8;
-/// How often a place in the list is tried to be had, where others join at the same time.
+/// The attempts to add a member while other machines join.
 const TRIES: u32 = 20;
-/// How many addresses a member tells of.
+/// The most addresses in an application.
 const ADDRESSES_MAX: usize = 16;
 /// The longest address, which may be a name.
 const ADDRESS_BYTES_MAX: usize = 300;
 
-/// What lets others in.
+/// Admits new members.
 #[derive(Debug)]
 pub(crate) struct Gate {
     identity: Arc<Identity>,
@@ -40,7 +40,7 @@ impl Gate {
         let _room = self.room.try_acquire().map_err(|_| busy())?;
         let asked: Application =
             serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
-        // What could not be a member does not use a token up.
+        // An invalid application must not spend a token.
         check(&asked)?;
         process.read().await?;
         token::spend(process, &asked.credential).await?;
@@ -68,7 +68,7 @@ fn check(asked: &Application) -> Result<(), Status> {
     Ok(())
 }
 
-/// Puts the machine into the list; one that asks again, because it did not hear the answer, has its place.
+/// Adds the machine to the member list. A repeated application gets the same record.
 async fn list(process: &Process, asked: &Application) -> Result<MemberRecord, Status> {
     for _ in 0..TRIES {
         let view = process.view();
@@ -95,7 +95,7 @@ async fn list(process: &Process, asked: &Application) -> Result<MemberRecord, St
     Err(Status::failure(503, Some(Reason::ServiceUnavailable), "too many machines join at once; try again"))
 }
 
-/// Waits until somebody else's change is seen.
+/// Waits until the view shows a concurrent change.
 async fn newer(process: &Process, before: &View) {
     let mut views = process.views.clone();
     let seen = views.wait_for(|view| view.revision() > before.revision());

@@ -1,8 +1,8 @@
 //! Join tokens: `C1<SHA-256 of the authority's certificate>::<id>.<secret>`.
 //!
 //! Each is a Secret of the type that Kubernetes has for them, `bootstrap-token-<id>` in kube-system
-//! (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>), with a use of its own: it lets machines join and opens
-//! nothing else, the API least of all.
+//! (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>). It only admits machines and gives no access to the
+//! API.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ const SECRET_CHARS: usize = 16;
 /// How many tokens there are at most, and how long they live.
 const TOKENS_MAX: usize = 1000;
 const LIFE_MAX: Duration = Duration::from_hours(24 * 365);
-/// How often a use is tried to be counted, where others are let in at the same time.
+/// The attempts to count a use while other machines join.
 const TRIES: u32 = 20;
 
 /// A token, taken apart.
@@ -41,7 +41,7 @@ const TRIES: u32 = 20;
 pub(crate) struct JoinToken {
     /// The SHA-256 of the authority's certificate, in hexadecimal.
     pub(crate) ca: String,
-    /// What is shown to be let in.
+    /// The secret that a joining machine presents.
     pub(crate) credential: String,
 }
 
@@ -56,7 +56,7 @@ impl JoinToken {
     }
 }
 
-/// What a token knows an authority by.
+/// The hash by which a token pins an authority.
 pub(crate) fn ca_hash(certificate: &str) -> Option<String> {
     let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
     Some(fingerprint(&der))
@@ -114,9 +114,9 @@ pub(crate) fn list(process: &Process) -> Value {
     json!({ "tokens": tokens.collect::<Vec<_>>() })
 }
 
-/// Takes a token back. What joined by it stays.
+/// Revokes a token. Members that joined with it stay.
 pub(crate) async fn revoke(process: &Process, id: &str) -> Result<(), Status> {
-    // Somebody may give the whole token.
+    // The user may give the whole token.
     let id = JoinToken::parse(id).map_or_else(|| id.to_owned(), |token| token.credential);
     let id = id.split('.').next().unwrap_or_default();
     let known = tokens(&process.view()).any(|token| field(&token, "token-id") == id);
@@ -127,7 +127,7 @@ pub(crate) async fn revoke(process: &Process, id: &str) -> Result<(), Status> {
     ask(process, Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin())).await.map(drop)
 }
 
-/// Whether who shows this is let in; a use is counted.
+/// Checks a credential and counts one use.
 pub(super) async fn spend(process: &Process, credential: &str) -> Result<(), Status> {
     for _ in 0..TRIES {
         let view = process.view();
@@ -146,7 +146,7 @@ pub(super) async fn spend(process: &Process, credential: &str) -> Result<(), Sta
     Err(Status::failure(503, Some(Reason::ServiceUnavailable), "too many machines join at once; try again"))
 }
 
-/// The token's Secret, if it lets anybody in.
+/// The token's Secret, if the token is valid.
 fn check(view: &View, credential: &str, now: Timestamp) -> Result<Value, Status> {
     let (id, secret) = credential.split_once('.').unwrap_or_default();
     let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
@@ -192,12 +192,12 @@ fn field(token: &Value, name: &str) -> String {
     STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
 }
 
-/// A token without a time that can be read lets nobody in.
+/// A token with an unreadable expiry counts as expired.
 fn is_over(expires: &str, now: Timestamp) -> bool {
     Timestamp::parse(expires).map_or(true, |expires| expires <= now)
 }
 
-/// Removes what has expired.
+/// Removes expired tokens.
 async fn sweep(process: &Process) {
     let now = process.now().wall;
     let expired: Vec<String> = tokens(&process.view())

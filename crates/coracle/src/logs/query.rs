@@ -1,4 +1,4 @@
-//! Reading a log: which instance, which lines, and whether to go on.
+//! Reading a log: which instance, which lines, and whether to follow.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::Uid;
@@ -22,7 +22,7 @@ pub(crate) enum Instance {
     Ended(usize),
 }
 
-/// What to read.
+/// A selection of log lines.
 #[derive(Clone, Debug)]
 pub(crate) struct LogQuery {
     pub(crate) pod: Uid,
@@ -40,7 +40,7 @@ pub(crate) struct Reader {
     changes: watch::Receiver<(u64, bool)>,
     /// The number of the next line.
     next: u64,
-    /// What was sent ends in the middle of a line: the part that follows has no time of its own.
+    /// The output so far ends inside a line, so the next part gets no timestamp.
     in_line: bool,
     since: Option<Timestamp>,
     left: Option<u64>,
@@ -48,7 +48,7 @@ pub(crate) struct Reader {
 }
 
 impl LogQuery {
-    /// What a request asks for; a text for the client when its `instance` is none.
+    /// The query of a request, or a message for the client if its `instance` is invalid.
     pub(crate) fn new(pod: &Uid, container: &str, options: LogOptions) -> Result<Self, String> {
         let instance = match options.instance.as_deref() {
             None if options.previous => Instance::Previous,
@@ -97,7 +97,7 @@ fn select(instances: &Instances, instance: Instance) -> Option<u32> {
     }
 }
 
-/// The number of the first line to send: so many from the end, among those that are wanted at all.
+/// The number of the first line to send, counting the tail among the selected lines.
 fn first_line(log: &InstanceLog, query: &LogQuery, since: Option<Timestamp>) -> u64 {
     let Some(tail) = query.options.tail_lines else { return log.first };
     let wanted = log.lines.iter().enumerate().rev().filter(|(_, line)| is_wanted(query, since, line.stream, line.at));
@@ -119,7 +119,7 @@ fn is_wanted(query: &LogQuery, since: Option<Timestamp>, stream: LogStream, at: 
 }
 
 impl Reader {
-    /// The next piece; `None` at the end. With `follow` it waits for what comes until the container ends.
+    /// The next piece; `None` at the end. With `follow` it waits for more output until the container ends.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.done {
@@ -137,7 +137,7 @@ impl Reader {
         }
     }
 
-    /// Whatever there is now.
+    /// Takes the output that is available now.
     fn take(&mut self) -> Bytes {
         let Some(shared) = self.logs.instances(&self.query.pod, &self.query.container) else { return Bytes::new() };
         let instances = lock(&shared);

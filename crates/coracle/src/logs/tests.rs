@@ -213,7 +213,7 @@ fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
     let directory = tempfile::tempdir().unwrap();
     let logs = LogStore::default();
     logs.keep_in(directory.path()).unwrap();
-    // Opened to be written, a pipe waits until somebody reads it.
+    // Opening a pipe for writing blocks until it has a reader.
     let pipe = path(directory.path(), &id(0));
     fs::create_dir_all(pipe.parent().unwrap()).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR).unwrap();

@@ -13,8 +13,8 @@ pub(crate) struct Keeper {
 }
 
 impl Keeper {
-    /// A keeper of the node's file in this directory, and what the file holds. A file that cannot be read counts as none:
-    /// the agent then learns its pods from the API server.
+    /// Returns a keeper of the node's file in this directory, and the stored checkpoint. A file that cannot be read
+    /// counts as none: the agent then learns its pods from the API server.
     pub(crate) fn open(directory: DataDirectory, node: &str) -> (Self, Option<Checkpoint>) {
         let file: Arc<str> = format!("nodes/{node}/checkpoint").into();
         let found = read(&directory, &file).unwrap_or_else(|why| {

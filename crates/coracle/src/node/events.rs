@@ -1,6 +1,6 @@
 //! Writes a node's Events: those about one Event object in the order in which they were recorded, the others side by side.
 //!
-//! It is in nobody's way: what does not fit into the queue is dropped, and a failure is nothing but a lost Event.
+//! The writer never blocks the node. It drops Events when the queue is full, and a failure only loses an Event.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

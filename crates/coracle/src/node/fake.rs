@@ -1,4 +1,4 @@
-//! A fake node's runtime in the loop: what its script answers waits here until its time.
+//! A fake node's runtime in the loop: scripted events wait here until they are due.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl FakeNode {
         }
     }
 
-    /// A pod of the node changed: what it is said to use may be another.
+    /// Notes a changed pod, whose pretended usage may differ now.
     pub(crate) fn pod_changed(&mut self, pod: &Object, now: Now) {
         self.runtime.pod_changed(pod, now);
     }

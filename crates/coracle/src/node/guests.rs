@@ -1,8 +1,8 @@
 //! WebAssembly in pods whose sandbox is Docker's: a guest there has the pod's address, its loopback and its volumes.
 //!
-//! The WebAssembly runtime is given the sandbox as another one's. For each port that a guest takes, a socket is opened in the pod's network,
-//! and who comes there is brought to the guest; a volume is a link to Docker's folder. Which command is for whom `runtimes.rs` asks here;
-//! nothing is decided about pods.
+//! The WebAssembly runtime gets the sandbox as a foreign one. For each port of a guest, this module opens a socket in the pod's network and
+//! forwards its clients. A volume is a link to Docker's folder. `runtimes.rs` asks here which runtime gets a command. This module decides
+//! nothing about pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,13 +42,13 @@ pub(crate) struct Guests {
 #[derive(Debug)]
 struct Pod {
     sandbox: Sandbox,
-    /// What is to be done for its guests, in order; made with the first of them.
+    /// The queue of commands for the pod's guests, created with the first guest.
     queue: Option<mpsc::UnboundedSender<RuntimeCommand>>,
     guests: BTreeSet<ContainerId>,
     network: Option<PodNetwork>,
     /// Waits for the WebAssembly runtime's own part of the sandbox.
     entering: Option<oneshot::Sender<Result<(), String>>>,
-    /// What guests have on the disk beside the volumes, while Docker is asked for the rest.
+    /// The guests' disk usage outside volumes, held while Docker measures the rest.
     stored: StorageUse,
 }
 
@@ -61,7 +61,7 @@ impl Guests {
     }
 
     pub(crate) fn begin(&self, wasm: &Arc<WasmRuntime>, docker: &Arc<DockerRuntime>) {
-        // They are made once.
+        // The runtimes are made once.
         let _ = self.runtimes.set((Arc::downgrade(wasm), Arc::downgrade(docker)));
     }
 
@@ -97,7 +97,7 @@ impl Guests {
         self.pods().get(pod).is_some_and(|pod| pod.guests.iter().any(|id| id.container == container))
     }
 
-    /// Takes a command that is about a guest, or about a pod that has some; others come back.
+    /// Takes a command about a guest or a pod with guests, and returns any other command.
     pub(crate) fn take(self: &Arc<Self>, command: RuntimeCommand) -> Option<RuntimeCommand> {
         let mut pods = self.pods();
         let uid = match &command {
@@ -114,7 +114,7 @@ impl Guests {
         let is_for_guests = match &command {
             RuntimeCommand::CreateContainer(spec) => {
                 let is_guest = spec.runtime == Some(RuntimeKind::Wasm);
-                // One that could not be created is tried again as the same.
+                // A retry of a failed creation has the same id.
                 pod.guests.extend(is_guest.then(|| spec.id.clone()));
                 is_guest
             }
@@ -133,12 +133,12 @@ impl Guests {
             self.threads.spawn(Arc::clone(self).attend(uid.clone(), queue));
             sender
         });
-        // Who attends it is there as long as the pod.
+        // The receiving task lives as long as the pod.
         let _ = queue.send(command);
         None
     }
 
-    /// Carries out what is asked for a pod's guests until the pod is gone.
+    /// Executes the commands for a pod's guests until the pod is gone.
     async fn attend(self: Arc<Self>, pod: Uid, mut queue: Queue) {
         let mut has_entered = false;
         while let Some(command) = queue.recv().await {
@@ -195,7 +195,7 @@ impl Guests {
         Ok(())
     }
 
-    /// What the WebAssembly runtime tells; what is only about its part of a pod stays here.
+    /// Filters the WebAssembly runtime's events. Events about only its part of a mixed pod stop here.
     pub(crate) fn told_by_wasm(&self, event: RuntimeEvent) -> Option<RuntimeEvent> {
         let is_of_pods = matches!(
             event,
@@ -212,7 +212,7 @@ impl Guests {
             RuntimeEvent::SandboxCreated { pod, result } => {
                 let entering = pods.get_mut(pod).map(|pod| pod.entering.take());
                 let Some(entering) = entering else { return Some(event) };
-                // Who asked may have gone meanwhile.
+                // The caller may be gone.
                 let _ = entering.map(|entering| entering.send(result.clone()));
                 return None;
             }
@@ -239,7 +239,7 @@ impl Guests {
         None
     }
 
-    /// What Docker tells, with what guests add to it.
+    /// Adds the guests' share to an event of Docker.
     pub(crate) fn told_by_docker(&self, mut event: RuntimeEvent) -> RuntimeEvent {
         match &mut event {
             RuntimeEvent::SandboxRemoved { pod } => _ = self.pods().remove(pod),
@@ -290,7 +290,7 @@ fn text_of(path: std::path::PathBuf) -> Result<String, String> {
     path.into_os_string().into_string().map_err(|path| format!("{} is no text", path.display()))
 }
 
-/// Brings who connects to a port to its guest, until the port is closed.
+/// Forwards a port's clients to its guest until the port closes.
 async fn accept(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, listener: TcpListener, closed: CancellationToken) {
     let serve = |client, from| {
         let (wasm, spec) = (wasm.clone(), StreamSpec::Port { pod: pod.clone(), port, from: Some(from) });
@@ -320,7 +320,7 @@ async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: TcpStream) -> io::Re
     let _ = client.set_nodelay(true);
     match wasm.serve(&spec, Box::pin(Socket::new(client))) {
         Ok(serving) => {
-            // There is no other endpoint for what it did not begin with.
+            // No other endpoint can take a connection that the guest returns.
             drop(serving.await);
             Ok(())
         }

@@ -1,4 +1,4 @@
-//! What surrounds a node's runtime: events go to the loop, output to the logs, connections to the dialer.
+//! The host of a node's runtime: events go to the loop, output to the logs, connections to the dialer.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};

@@ -1,8 +1,8 @@
-//! The runtimes of one node as one: each command goes to the runtime that has its pod, and what both tell is told once.
+//! Combines the runtimes of a node. Each command goes to its pod's runtime, and the reports of both are merged.
 //!
-//! Which runtime makes a pod's sandbox, and which runs a container in it, is decided by the agent (`coracle-node`); this only remembers it,
-//! and `guests.rs` puts WebAssembly into Docker's sandboxes. What an image is for is looked up here, because it is in the stores: where both
-//! have one of a name, the node's own WebAssembly store goes first.
+//! The agent (`coracle-node`) chooses the runtime of each sandbox and container. This module remembers the choice, and `guests.rs` puts
+//! WebAssembly into Docker's sandboxes. This module also looks up an image's runtime in the stores. If both stores have the name, the
+//! WebAssembly store wins.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 
 use super::guests::Guests;
 
-/// What the runtimes of a node have told, as far as it has to be put together.
+/// The state needed to merge the reports of a node's runtimes.
 #[derive(Debug)]
 pub(crate) struct Known {
     /// Which runtime made a pod's sandbox, from its creation to its removal.
@@ -30,9 +30,9 @@ pub(crate) struct Known {
     usage: Mutex<BTreeMap<RuntimeKind, BTreeMap<String, Usage>>>,
     /// Pulls of images that may be for either, which the WebAssembly runtime was asked for first; Docker is asked with these next.
     either: Mutex<BTreeMap<PullId, RuntimeCommand>>,
-    /// What the WebAssembly runtime said of those that Docker is asked for now.
+    /// The WebAssembly runtime's errors for the pulls that Docker now tries.
     refused: Mutex<BTreeMap<PullId, String>>,
-    /// What WebAssembly there is in Docker's sandboxes.
+    /// The guests in Docker's sandboxes.
     guests: Arc<Guests>,
 }
 
@@ -70,7 +70,7 @@ impl Known {
         true
     }
 
-    /// A pod that nobody has is looked for where it costs nothing.
+    /// The runtime of a pod. An unknown pod goes to the runtime where a lookup is free.
     fn of(&self, pod: &Uid) -> RuntimeKind {
         self.pods().get(pod).copied().unwrap_or(RuntimeKind::Wasm)
     }
@@ -182,7 +182,7 @@ impl Runtimes {
         self.runtime(self.known.of(pod))
     }
 
-    /// Has an image that may be for either: both stores are looked into, then each runtime is asked for it in turn.
+    /// Gets an image whose runtime is unknown: checks both stores, then asks each runtime to pull it.
     fn pull(&self, pull: PullId, image: String, policy: PullPolicy, command: RuntimeCommand) {
         let (wasm, docker, known) = (Arc::clone(&self.wasm), Arc::clone(&self.docker), Arc::clone(&self.known));
         let Ok(handle) = Handle::try_current() else { return wasm.command(command) };
@@ -212,7 +212,7 @@ impl Runtime for Runtimes {
             RuntimeCommand::PullImage { pull, image, policy, runtime: None, .. } => {
                 return self.pull(*pull, image.clone(), *policy, command.clone());
             }
-            // What was fetched, and may go, is in the node's own store; Docker's has other users.
+            // Image collection covers only the node's own store, because Docker's has other users.
             RuntimeCommand::ListImages | RuntimeCommand::RemoveImage(_) => &*self.wasm,
             RuntimeCommand::PullImage { runtime: Some(runtime), .. } => self.runtime(*runtime),
             // A Wasm container ends with the process that ran it: only the Engine has some from before.

@@ -1,7 +1,8 @@
-//! What is too much for the control connection goes over connections of its own: states, requests that another member has to answer
-//! because the pod is there, connections to pods, and how a member stands.
+//! Separate connections for traffic that would delay the control connection: snapshots, requests for remote pods, connections to
+//! pods, and status queries.
 //!
-//! It is HTTP/1.1, because requests are passed on as they came. The other side is a member, so it is believed who asks.
+//! The protocol is HTTP/1.1, so that requests pass unchanged. The peer is an authenticated member, so the receiver
+//! trusts the user that it names.
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,7 +42,7 @@ use crate::brain::Message;
 use crate::http::fair::StreamPlace;
 use crate::http::{Trusted, body as http_body_of, read_body};
 
-/// Who asks, of a request that is passed on.
+/// The header with the user of a forwarded request.
 const USER: &str = "coracle-user";
 /// How long the head of a request may take, and an answer that needs no pod.
 const HEAD_WAIT: Duration = Duration::from_secs(10);
@@ -51,12 +52,12 @@ const TRIES: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
 /// Bodies of the own routes, other than pieces.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// What a member's nodes use: 10,000 containers take less than two of these.
+/// The largest usage report of a member. 10,000 containers take less than 2 MiB.
 const USAGE_BYTES_MAX: usize = 8 << 20;
 /// The protocol that a connection to a pod turns into: [`passage`].
 const PASSAGE: &str = "coracle-passage";
 
-/// A user, as another member is told of him.
+/// The user of a forwarded request.
 #[derive(Deserialize, Serialize)]
 struct PassedUser {
     name: String,
@@ -65,7 +66,7 @@ struct PassedUser {
     extra: std::collections::BTreeMap<String, Vec<String>>,
 }
 
-/// A piece of a state, or the question how much of it is there.
+/// A piece of a snapshot, or a query for the number of bytes received.
 #[derive(Deserialize, Serialize)]
 struct Piece {
     state: StateId,
@@ -76,7 +77,7 @@ struct Piece {
 #[derive(Deserialize, Serialize)]
 struct Complete {
     state: StateId,
-    /// What consensus is told, base64.
+    /// The message for Raft, in base64.
     message: String,
 }
 
@@ -88,7 +89,7 @@ struct Dial {
     port: u16,
     protocol: Protocol,
     while_ending: WhileEnding,
-    /// The client, as the pod is told.
+    /// The client's address, as the pod sees it.
     from: Option<SocketAddr>,
 }
 
@@ -116,7 +117,7 @@ impl Network {
         timeout(super::STATUS_WAIT, asked).await.ok()?
     }
 
-    /// Where other members are, as one that is reached knows; nothing when it does not answer.
+    /// Asks a reachable member for the addresses of other members. Empty if it does not answer.
     pub(super) async fn whereabouts(&self, at: MemberId, of: &[MemberId]) -> Vec<(MemberId, Vec<String>)> {
         let asked = async {
             let body = Body::from(serde_json::to_vec(of).unwrap_or_default());
@@ -128,7 +129,7 @@ impl Network {
         told.into_iter().filter(|(member, _)| of.contains(member)).collect()
     }
 
-    /// What the nodes of a member use; nothing when it does not answer.
+    /// The usage of a member's nodes. Empty if it does not answer.
     pub(super) async fn usage(&self, of: MemberId) -> Vec<NodeUsage> {
         if self.is_silent(of) {
             return Vec::new();
@@ -229,7 +230,7 @@ impl Network {
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         *request.uri_mut() = path.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
         request.headers_mut().clone_from(&parts.headers);
-        // The credentials were looked at here, and what the body was is said anew.
+        // This member has checked the credentials, and the body gets new framing.
         for name in [header::AUTHORIZATION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING] {
             request.headers_mut().remove(name);
         }
@@ -253,7 +254,7 @@ impl Network {
             return Ok(response.map(|_| Body::empty()));
         }
         let (mut head, body) = response.into_parts();
-        // What is said of this connection is not for the client's.
+        // These headers describe the peer connection, not the client's.
         for name in [header::CONNECTION, header::TRANSFER_ENCODING, header::DATE] {
             head.headers.remove(name);
         }
@@ -388,7 +389,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let body =
                 read_body(&process, request.into_body(), BODY_BYTES_MAX).await.map_err(|status| bad(status.message))?;
             let asked: Vec<MemberId> = serde_json::from_slice(&body).map_err(bad)?;
-            // Addresses at which this member reaches nobody would send the other one astray.
+            // The address of an unreachable member would mislead the asking peer.
             let reached = asked.into_iter().filter(|member| network.reaches(*member));
             let found: Vec<_> = reached.map(|member| (member, network.roster.addresses(member))).collect();
             Ok(json(&found))

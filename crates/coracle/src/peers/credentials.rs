@@ -1,4 +1,4 @@
-//! What members prove themselves to each other with: certificates of the peers' authority, which is not that of users.
+//! The credentials between members: certificates of the peers' authority, which is separate from the users'.
 //!
 //! A certificate says an id; whether that id is a member, and has that key, the roster says.
 
@@ -32,7 +32,7 @@ pub(crate) struct Credentials {
     authority: Authority,
     key: KeyPair,
     shown: Arc<Shown>,
-    /// For who connects to this member.
+    /// The configuration for inbound connections.
     pub(crate) server: Arc<rustls::ServerConfig>,
     control: Arc<rustls::ClientConfig>,
     bulk: Arc<rustls::ClientConfig>,
@@ -54,14 +54,14 @@ pub(crate) fn member_key(directory: &DataDirectory) -> Result<KeyPair, Error> {
     KeyPair::from_pem(&directory.kept("member.key", new)?).map_err(Error::certificate)
 }
 
-/// What the list of members knows a key by.
+/// A key's fingerprint in the member list.
 pub(crate) fn identity(key: &KeyPair) -> String {
     use rcgen::PublicKeyData as _;
     tls::fingerprint(&key.subject_public_key_info())
 }
 
 impl Credentials {
-    /// Those of a member with this key, signed by the peers' authority.
+    /// The credentials of a member with this key, signed by the peers' authority.
     pub(crate) fn new(id: MemberId, authority: Authority, key: KeyPair) -> Result<Self, Error> {
         let shown = Arc::new(Shown(RwLock::new(Arc::new(sign(id, &authority, &key)?))));
         let roots = authority.roots()?;
@@ -87,7 +87,7 @@ impl Credentials {
         Ok(Self { id, authority, key, shown, server: Arc::new(server), control, bulk })
     }
 
-    /// What the list of members knows this member by.
+    /// This member's fingerprint in the member list.
     pub(crate) fn identity(&self) -> String {
         identity(&self.key)
     }
@@ -105,15 +105,15 @@ impl Credentials {
     }
 }
 
-/// The provider of ciphers with the one before the others that costs least where processors know AES, and that everybody has (RFC 8446,
-/// section 9.1): what pours between machines takes a fifth less time than with keys of twice the length. The server takes the first.
+/// The crypto provider with AES-128-GCM first, which every peer has (RFC 8446, section 9.1). With hardware AES, bulk transfers take a
+/// fifth less time than with AES-256. The server takes the first cipher.
 fn fastest_first() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&provider());
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
 
-/// Whether who connects wants to speak as a member.
+/// Whether the client asks for a peer protocol.
 pub(crate) fn is_peer(hello: &ClientHello<'_>) -> bool {
     hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol.starts_with(b"coracle-")))
 }
@@ -123,7 +123,7 @@ pub(crate) fn server_name(id: MemberId) -> Result<ServerName<'static>, Error> {
     ServerName::try_from(dns_name(id)).map_err(|e| Error::tls(&e))
 }
 
-/// Who shows a verified certificate: the id in it, and the key's fingerprint.
+/// The member id and key fingerprint of a verified certificate.
 pub(crate) fn peer_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<(MemberId, String)> {
     let certificate = certificates?.first()?;
     let identity = tls::fingerprint_of(certificate)?;

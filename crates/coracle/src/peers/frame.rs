@@ -1,4 +1,4 @@
-//! Frames of a control connection: a length, and so many bytes; an empty one says only that the other side is alive.
+//! Frames of a control connection: a length, then the bytes. An empty frame is a keepalive.
 
 use std::io;
 
@@ -18,7 +18,7 @@ pub(crate) async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) 
     stream.write_all(bytes).await
 }
 
-/// Reads a frame of a message. The length is looked at before anything is taken up for it.
+/// Reads a frame, and checks its length before allocating.
 pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     read_bounded(stream, PEER_MESSAGE_BYTES_MAX).await
 }
@@ -42,7 +42,7 @@ async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io:
     if length > most {
         return Err(invalid(format!("a frame of {length} bytes is longer than {most}")));
     }
-    // What was promised may never come: memory is taken as it does.
+    // The announced bytes may never arrive, so the buffer grows with the data.
     let mut bytes = Vec::with_capacity(length.min(64 << 10));
     stream.take(length as u64).read_to_end(&mut bytes).await?;
     if bytes.len() < length {

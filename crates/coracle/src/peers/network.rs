@@ -1,7 +1,7 @@
 //! The members on other machines: a control connection to each, over which messages go out, and those that others open to this one.
 //!
-//! A connection carries messages one way, so that two members that reach each other have two. What cannot be sent at once is lost, as
-//! consensus expects of a network; nothing here decides anything.
+//! A connection carries messages one way, so that two members that reach each other have two. The network drops messages that it
+//! cannot send at once, which Raft tolerates. This module decides nothing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +30,7 @@ use crate::brain::Message;
 use crate::member::watched;
 use crate::process::Process;
 
-/// The version of what is said on a connection; members with others talk to each other in the older one's.
+/// The version of the peer protocol. Two members use the lower of their versions.
 const PROTOCOL: u32 = 1;
 /// How many messages wait for one member.
 const QUEUE_MAX: usize = 1024;
@@ -46,8 +46,8 @@ const GONE_RETRY: Duration = Duration::from_millis(10);
 /// How often each side says that it is alive, and how long it may be silent.
 const ALIVE_EVERY: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How long the other machine may be silent on a connection that has no signs of life of its own: sooner than its nodes count as gone, so that
-/// who waits for an answer from there hears that none will come.
+/// The longest silence of a machine on a connection without its own keepalive. It is shorter than the node grace period, so a waiting client
+/// gets an error early.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 const ASK_AFTER: Duration = Duration::from_secs(4);
 const ASK_EVERY: Duration = Duration::from_secs(2);
@@ -67,7 +67,7 @@ const UNBROKEN: &str = "nothing panics while it holds the lock";
 pub(super) type Stream = tokio_rustls::client::TlsStream<BufReader<TcpStream>>;
 pub(super) type Accepted = tokio_rustls::server::TlsStream<TcpStream>;
 
-/// What a member says when it connects.
+/// The greeting of a connecting member.
 #[derive(Debug, Deserialize, Serialize)]
 struct Hello {
     protocol: u32,
@@ -75,21 +75,21 @@ struct Hello {
     port: u16,
 }
 
-/// What is answered.
+/// The answer to a greeting.
 #[derive(Debug, Deserialize, Serialize)]
 struct Welcome {
     protocol: u32,
-    /// Why it is not let in.
+    /// The reason for a refusal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<Refused>,
 }
 
-/// Why a member is not let in.
+/// Why a peer refuses a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) enum Refused {
     /// It was removed from the cluster.
     Removed,
-    /// Nobody there knows it, yet or at all.
+    /// The peer does not know the member, at least not yet.
     Unknown,
 }
 
@@ -125,7 +125,7 @@ struct LinkState {
     again: Notify,
 }
 
-/// Why a connection to a member did not come about.
+/// Why a connection to a member failed.
 #[derive(Debug)]
 pub(super) enum Failure {
     Io(io::Error),
@@ -172,7 +172,7 @@ impl Network {
         })
     }
 
-    /// The member is there: what others say goes to its brain from now on.
+    /// Starts delivering peer messages to the member's brain.
     pub(crate) fn serve(&self, process: &Arc<Process>) {
         let _ = self.process.set(Arc::downgrade(process));
     }
@@ -190,31 +190,31 @@ impl Network {
         self.process.get().and_then(Weak::upgrade)
     }
 
-    /// Sends a message without waiting; false when it is lost for certain. Whoever is not connected yet soon is.
+    /// Sends a message without waiting; false when it is lost for certain. Starts a connection if there is none.
     pub(super) fn send(self: &Arc<Self>, to: MemberId, message: PeerMessage) -> bool {
         let Some(link) = self.link(to) else { return false };
         link.state.up.load(Ordering::Acquire) && link.queue.try_send(message).is_ok()
     }
 
-    /// Connects to those that may vote before there is anything to say: an election does not wait for a connection.
+    /// Connects to possible voters in advance, so that an election does not wait for a connection.
     pub(super) fn connect_ahead(self: &Arc<Self>) {
         for member in self.roster.electorate(self.me, AHEAD_MAX) {
             self.link(member);
         }
     }
 
-    /// Whether a member does not answer at the moment, as far as anybody wanted to know.
+    /// Whether a member fails to answer. Only members that this one has tried to reach count.
     pub(super) fn is_silent(&self, member: MemberId) -> bool {
         let links = self.links.lock().expect(UNBROKEN);
         links.get(&member).is_some_and(|link| !link.state.up.load(Ordering::Acquire))
     }
 
-    /// Whether a connection to a member is there.
+    /// Whether a member is connected.
     pub(crate) fn reaches(&self, member: MemberId) -> bool {
         self.links.lock().expect(UNBROKEN).get(&member).is_some_and(|link| link.state.up.load(Ordering::Acquire))
     }
 
-    /// The members to which a connection is there.
+    /// The connected members.
     pub(super) fn reached(&self) -> Vec<MemberId> {
         self.linked(true)
     }
@@ -235,7 +235,7 @@ impl Network {
 
     /// A member may be at these addresses, `HOST:PORT`: they are tried at once.
     ///
-    /// Anybody on the local network can say so: addresses are taken only of a member that is missing.
+    /// Any host on the local network can announce addresses, so they count only for a missing member.
     pub(super) fn heard(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
         if !self.missing().contains(&member) {
             return;
@@ -328,7 +328,7 @@ impl Network {
                 }
                 Err(failure) => tracing::debug!(?to, %failure, "another member is not reached"),
             }
-            // Whatever waits was meant for a connection that is gone.
+            // The queued messages were meant for the lost connection.
             while messages.try_recv().is_ok() {}
             tokio::select! {
                 () = tokio::time::sleep(wait) => wait = (wait * 2).min(RETRY.1),
@@ -345,14 +345,13 @@ impl Network {
         }
     }
 
-    /// Whether nobody listens any more at an address that a member was just reached at: its machine is there and refuses. Anything else
-    /// (no answer, another error) says nothing about it.
+    /// Whether a member's last working address now refuses connections. A timeout or another error proves nothing about the member.
     async fn is_gone(&self, member: MemberId) -> bool {
         let Some(address) = self.roster.addresses(member).into_iter().next() else { return false };
         for _ in 0..GONE_TRIES {
             match timeout(GONE_WAIT, TcpStream::connect(&address)).await {
                 Ok(Err(error)) => return error.kind() == io::ErrorKind::ConnectionRefused,
-                // A process that ends closes its connections before it closes what it listens at, or it did not end.
+                // An exiting process closes its connections before its listener, so check again.
                 Ok(Ok(_)) => tokio::time::sleep(GONE_RETRY).await,
                 Err(_) => return false,
             }
@@ -374,7 +373,7 @@ impl Network {
         }
     }
 
-    /// A connection to a member, by whatever address answers first with its certificate.
+    /// A connection to a member, by the first address that answers with its certificate.
     pub(super) async fn connect(&self, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, "no address of it is known");
         let addresses = self.roster.addresses(to);
@@ -421,7 +420,7 @@ impl Network {
         let name = credentials::server_name(to).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.credentials.client(protocol));
         let stream = timeout(GREETING_WAIT, connector.connect(name, stream)).await.map_err(|_| late())??;
-        // Only who the list says, whatever the authority signed.
+        // The member list must confirm the peer, even with a valid certificate.
         let verdict = match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
             Some((id, identity)) if id == to => self.roster.verdict(to, &identity),
             _ => Verdict::Unknown,
@@ -479,11 +478,11 @@ impl Network {
                 () = hearing.shutdown.cancelled() => {}
             }
         });
-        // Its end is that of the connection, whatever it is.
+        // Any result just ends the connection.
         let _ = heard.await;
     }
 
-    /// Takes what another member says to the brain.
+    /// Passes a peer's messages to the brain.
     async fn hear(&self, from: MemberId, identity: &str, mut stream: Accepted) -> io::Result<()> {
         let socket = stream.get_mut().0;
         *socket = on_this_runtime(socket)?;
@@ -525,7 +524,7 @@ impl Network {
     }
 }
 
-/// What is still taken of a member that was removed, until consensus has let it go: its vote for that, and its answers.
+/// Whether a removed member may still send this message. Raft needs its vote and its responses until the group has dropped it.
 fn is_part_of_leaving(message: &PeerMessage) -> bool {
     matches!(message, PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. })
 }
@@ -539,16 +538,16 @@ fn on_this_runtime(stream: &TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(SockRef::from(stream).try_clone()?.into())
 }
 
-/// Ends a connection whose other machine is gone without a word.
+/// Makes a connection fail when the remote machine vanishes silently.
 fn end_when_gone(stream: &TcpStream) {
     let socket = SockRef::from(stream);
     let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(ASK_AFTER).with_interval(ASK_EVERY));
-    // What was sent and is not acknowledged; on Linux also what is asked and not answered.
+    // Covers unacknowledged data, and on Linux also unanswered keepalive probes.
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
 }
 
-/// Sends what waits, until the connection is lost or the other side falls silent; says why.
+/// Sends queued messages until the connection fails or the peer falls silent, and returns the reason.
 async fn carry(stream: Stream, messages: &mut mpsc::Receiver<PeerMessage>) -> io::Error {
     let (mut reader, writer) = tokio::io::split(stream);
     let ended: io::Result<()> = tokio::select! {
@@ -558,7 +557,7 @@ async fn carry(stream: Stream, messages: &mut mpsc::Receiver<PeerMessage>) -> io
     ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// The other side says again and again that it is alive.
+/// Reads the peer's keepalives.
 async fn listen(reader: &mut ReadHalf<Stream>) -> io::Result<()> {
     let mut signs = [0; 64];
     loop {
@@ -601,7 +600,7 @@ mod tests {
     use crate::peers::snapshot::Incoming;
     use crate::tls::{Authority, new_key};
 
-    /// A member at a socket, with nobody behind it.
+    /// A member's network endpoint without a brain.
     struct Site {
         _folder: tempfile::TempDir,
         network: Arc<Network>,
@@ -640,7 +639,7 @@ mod tests {
             }
         }
 
-        /// What comes of connecting to another one.
+        /// The result of connecting to another member.
         async fn greets(&self, other: &Self) -> String {
             self.network.roster.update(vec![other.record(Wants::Auto)]);
             match self.network.greet(other.network.me).await {

@@ -1,6 +1,5 @@
-//! A connection to a pod of another member: to the pod go bytes as they are, from it pieces with their length before them, because how it
-//! ends has to be told apart: a pod that has closed its way, one whose service ended before it began with what was sent, and a machine
-//! that is gone.
+//! A connection to a pod of another member. Bytes to the pod are raw, and bytes from it are length-prefixed pieces. The framing
+//! distinguishes three endings: the pod closed, its service ended before it began the request, or the machine is gone.
 
 use std::io;
 use std::pin::Pin;
@@ -13,15 +12,15 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-/// The bytes of a length, and of the longest piece. With its length it is as long as four of TLS' records.
+/// The sizes of a length prefix and of the longest piece. Together they fill four TLS records.
 const HEAD: usize = 4;
 const PIECE_MAX: usize = (64 << 10) - HEAD;
-/// What is read at once at first.
+/// The initial read size.
 const FIRST: usize = 8 << 10;
-/// Instead of a length: nothing more comes, because the pod has closed its way, or with [`Drained`].
+/// Markers in place of a length: the pod has closed its side, or the stream ends with [`Drained`].
 const ENDED: u32 = 0;
 const DRAINED: u32 = u32::MAX;
-/// How long what still comes for a service that ended is taken, so that the word about it is not lost with the connection.
+/// How long to keep reading for an ended service, so that a reset does not destroy the end marker.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Carries a connection on the pod's side, until both ways have ended.
@@ -66,7 +65,7 @@ pub(super) async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) ->
     }
 }
 
-/// The connection on the side of who dialed.
+/// The dialing side of the connection.
 #[derive(Debug)]
 pub(super) struct Passage<S> {
     stream: S,
@@ -74,12 +73,12 @@ pub(super) struct Passage<S> {
     step: Step,
 }
 
-/// What comes next from the pod.
+/// The next expected part of the pod's stream.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A length, of which so many bytes are there.
+    /// A length prefix, with the number of bytes read so far.
     Head(usize),
-    /// So much of a piece.
+    /// A piece, with its remaining bytes.
     Piece(usize),
     Ended,
     Drained,
@@ -160,7 +159,7 @@ mod tests {
 
     use super::*;
 
-    /// A pod's stream, whose end is `Drained` where that is said.
+    /// A pod's stream that ends with `Drained` if the flag is set.
     struct Pod(ByteStream, Arc<AtomicBool>);
 
     impl futures_io::AsyncRead for Pod {
@@ -232,7 +231,7 @@ mod tests {
         let mut first = [0; 5];
         client.read_exact(&mut first).await.unwrap();
         drains.store(true, Ordering::Relaxed);
-        // What nobody begins with neither breaks the connection nor hides the word.
+        // An unread request neither breaks the connection nor hides the end marker.
         drop(pod);
         client.write_all(&[0; 1000]).await.unwrap();
         let error = client.read(&mut first).await.unwrap_err();

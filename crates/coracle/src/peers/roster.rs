@@ -1,6 +1,6 @@
-//! Who the members are, as this one knows: whom to let in, and where others may be reached.
+//! This member's knowledge of its peers: which to admit, and their addresses.
 //!
-//! What counts is the replicated list. Addresses are hints beside it, learned from whoever connects.
+//! The replicated list is authoritative. Addresses are hints, learned from connecting peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,16 +17,16 @@ const HINT_BYTES_MAX: usize = 300;
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
-/// What is known of a member that shows a certificate.
+/// The standing of a member that presents a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It belongs to the cluster.
     Known,
-    /// It was removed, and the group has not let it go yet: consensus may need its vote for that, and nothing else is taken of it.
+    /// The member is removed but still in the Raft group. Peers accept only the messages that complete its removal.
     Leaving,
     /// It belonged to it.
     Removed,
-    /// Nobody here has heard of it, or it has another key.
+    /// The list lacks the member, or has another key for it.
     Unknown,
 }
 
@@ -42,11 +42,11 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    /// The list has these. What was known beside stays: a state that is not up to date yet knows less than who let this member in.
+    /// Merges in the stored list. Other records stay, because a lagging state knows less than the member that admitted this one.
     pub(crate) fn update(&self, list: Vec<MemberRecord>) {
         let mut records = self.records.write().expect(UNBROKEN);
         for record in list {
-            // Nobody comes back who was removed.
+            // A removed member never returns.
             if records.get(&record.id).is_none_or(|known| known.wants != Wants::Removed) {
                 records.insert(record.id, record);
             }
@@ -61,7 +61,7 @@ impl Roster {
         self.changed.send_replace(());
     }
 
-    /// Waits until something holds of the members.
+    /// Waits until the roster meets a condition.
     pub(crate) async fn until(&self, holds: impl Fn(&Self) -> bool) {
         let mut changed = self.changed.subscribe();
         // The sender lives as long as `self`.
@@ -127,7 +127,7 @@ impl Roster {
         self.records.read().expect(UNBROKEN).values().cloned().collect()
     }
 
-    /// What users call a member.
+    /// A member's name, for messages to users.
     pub(crate) fn name(&self, id: MemberId) -> String {
         let records = self.records.read().expect(UNBROKEN);
         records.get(&id).map_or_else(|| format!("member {}", id.0), |record| record.name.clone())
@@ -140,7 +140,7 @@ impl Roster {
         records.get(&id).map(|record| (id, record.name.clone(), port))
     }
 
-    /// Others that may vote, to whom a connection is there before it is needed; not more than `most`.
+    /// At most `most` other possible voters, to connect to in advance.
     pub(crate) fn electorate(&self, me: MemberId, most: usize) -> Vec<MemberId> {
         let records = self.records.read().expect(UNBROKEN);
         let votes = |record: &&MemberRecord| record.id != me && matches!(record.wants, Wants::Auto | Wants::Voter);

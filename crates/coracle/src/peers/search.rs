@@ -1,8 +1,8 @@
-//! The search for members that this one misses: laptops move, and after a move all addresses may be others.
+//! The search for unreachable members. Laptops move, and a move may change every address.
 //!
-//! While a connection to a member is missing, this member asks in three ways: by multicast DNS on the local network (RFC 6762, RFC 6763), for the
-//! member's name at the machine's resolver, and at the members that it reaches. Every address that comes back is a hint: a connection counts
-//! only when the other side shows the certificate of the missing member.
+//! While a connection to a member is missing, this member asks in three ways. It uses multicast DNS on the local network (RFC 6762, RFC 6763),
+//! the machine's resolver, and the members that it reaches. Every address that comes back is a hint: a connection counts only when the other side
+//! shows the certificate of the missing member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

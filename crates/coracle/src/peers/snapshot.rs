@@ -1,6 +1,6 @@
-//! States on their way between machines: pieces with checksums, kept as they come, so that a connection that breaks costs one piece.
+//! Snapshots in transfer. The receiver stores checksummed pieces as they arrive, so a broken connection costs one piece.
 //!
-//! Nothing is made of a state before all of it is here and is what its sender said.
+//! The member uses a snapshot only when it is complete and matches its sender's description.
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::tls::fingerprint;
 
-/// The folder of what is not complete.
+/// The folder of incomplete snapshots.
 const FOLDER: &str = "incoming";
 /// How large a piece is.
 pub(super) const PIECE_BYTES: usize = 4 << 20;
@@ -35,7 +35,7 @@ impl StateId {
         Self { mark, total: state.len() as u64, digest: fingerprint(state) }
     }
 
-    /// Whether it names something that could be.
+    /// Whether the id is plausible.
     pub(super) fn is_sound(&self) -> bool {
         let hexadecimal = |byte: u8| byte.is_ascii_hexdigit();
         self.total <= STATE_BYTES_MAX && self.digest.len() == 64 && self.digest.bytes().all(hexadecimal)
@@ -46,16 +46,16 @@ impl StateId {
     }
 }
 
-/// States that others send.
+/// The snapshots that peers are sending.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     directory: DataDirectory,
-    /// One piece is written at a time: on a disk that hangs no more than that is held in memory, and no more than one thread.
+    /// Serializes writes, so a hanging disk holds only one piece and one thread.
     writing: Mutex<()>,
 }
 
 impl Incoming {
-    /// Those that are kept in a member's directory.
+    /// Keeps incoming snapshots in a member's directory.
     pub(crate) fn new(directory: DataDirectory) -> Self {
         Self { directory, writing: Mutex::default() }
     }
@@ -65,7 +65,7 @@ impl Incoming {
         Ok(self.pieces(from, state)?.iter().map(|(_, length)| length).sum())
     }
 
-    /// Keeps a piece that follows what is here; says how much there is then. Of other states nothing is kept any longer.
+    /// Stores the next piece and returns the bytes received so far. Discards the pieces of other snapshots.
     pub(super) fn add(&self, from: MemberId, state: &StateId, offset: u64, piece: &[u8]) -> io::Result<u64> {
         let Ok(_writing) = self.writing.try_lock() else {
             return Err(io::Error::new(io::ErrorKind::WouldBlock, "the disk is still busy with another piece"));
@@ -82,8 +82,8 @@ impl Incoming {
         Ok(after)
     }
 
-    /// The whole state; an error when a piece cannot be read, or when the state is not what its sender said. Its pieces are gone then
-    /// in any case: the sender begins with the first again.
+    /// The whole snapshot, or an error if a piece is unreadable or the result differs from its description. Always deletes the
+    /// pieces, so a retry starts with the first.
     pub(super) fn finish(&self, from: MemberId, state: &StateId) -> io::Result<Bytes> {
         let pieces = self.pieces(from, state)?;
         let read = pieces.iter().map(|(piece, _)| {

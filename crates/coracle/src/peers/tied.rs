@@ -1,5 +1,5 @@
-//! A bulk connection that is tied to its member's place in the list: once the member is removed nothing more goes through, whatever became of
-//! the connection meanwhile, such as a session with a container or a stream to a pod.
+//! A bulk connection that fails once its member is removed. That includes upgraded connections, such as a session with a container or a
+//! stream to a pod.
 
 use std::io;
 use std::pin::Pin;

@@ -15,7 +15,7 @@ use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 use crate::Error;
 use crate::tls::{Authority, provider};
 
-/// A certificate is valid from so long ago, for clocks that are behind.
+/// Certificates are backdated by this time, for clocks that are behind.
 const BACKDATE: Duration = Duration::minutes(5);
 /// The last numbers of the extensions' identifiers, below 2.5.29.
 const KEY_USAGE: u64 = 15;

@@ -24,7 +24,7 @@ use crate::node::{Known, Part, Runtimes};
 use crate::process::Process;
 use crate::{ClusterBuilder, ClusterClock, Error, ErrorKind};
 
-/// The most processes and threads of a container, so that one that forks without end is alone with it.
+/// The most processes and threads of a container, which contains a fork bomb.
 const PROCESSES_MAX: u32 = 4_096;
 
 /// The Engine's socket, where containers are wanted; no Engine knows virtual time.
@@ -44,7 +44,7 @@ impl Helpers for OnEngine {
     }
 }
 
-/// What starts helpers for the host's network, where the program can be one and there may be an Engine.
+/// The launcher of host network helpers, if the program can act as one and an Engine is configured.
 #[cfg(target_os = "linux")]
 pub(super) fn helpers(options: &ClusterBuilder, identity: &Identity) -> Option<Box<dyn Helpers>> {
     let arguments = options.host_network_helper.clone()?;
@@ -64,7 +64,7 @@ pub(super) async fn free_range(site: &Site, process: &Process, config: &NodeConf
     range::reserve(&view, &process.options, docker, config.capacity.pods).await
 }
 
-/// Starts both runtimes, and says in the node's configuration what the Engine runs.
+/// Starts both runtimes, and records the Engine's features in the node's configuration.
 pub(super) fn beside_wasm(
     making: &Making<'_>,
     config: &mut NodeConfig,

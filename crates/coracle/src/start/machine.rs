@@ -1,4 +1,4 @@
-//! What the machine says of itself: its name, size, resolver and system. Nothing here decides anything.
+//! Facts about the machine: its name, size, resolver and system. Nothing here decides anything.
 
 use std::fs;
 #[cfg(feature = "docker")]
@@ -34,7 +34,7 @@ pub(super) fn machine_resolver() -> coracle_node::runtime::Resolver {
         let mut words = line.split_whitespace();
         let (name, rest) = (words.next(), words.map(str::to_owned));
         match name {
-            // What listens on the machine's own loopback is not there in a pod.
+            // A pod cannot reach a resolver on the machine's loopback.
             Some("nameserver") => {
                 let is_own = |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
                 resolver.nameservers.extend(rest.filter(|server| !is_own(server)));
@@ -47,7 +47,7 @@ pub(super) fn machine_resolver() -> coracle_node::runtime::Resolver {
     resolver
 }
 
-/// What the node says of the machine, and of the disk that the pods' files are on: that of the data directory, or of temporary files.
+/// Describes the machine and the pods' disk, which holds the data directory or the temporary files.
 #[cfg(feature = "wasm")]
 pub(super) fn describe_machine(config: &mut NodeConfig, data_dir: Option<&Path>) {
     let disk = disk_capacity(data_dir.unwrap_or(&std::env::temp_dir()));
@@ -74,7 +74,7 @@ fn disk_capacity(folder: &Path) -> Option<u64> {
     Some(found.f_blocks.saturating_mul(found.f_frsize))
 }
 
-/// It is not looked at.
+/// This platform does not measure it.
 #[cfg(all(feature = "wasm", not(unix)))]
 fn disk_capacity(_folder: &Path) -> Option<u64> {
     None

@@ -1,7 +1,7 @@
-//! The addresses of a new node's pods, where containers are among them: a range that nobody else on this machine's Engine has.
+//! Chooses a pod range for a new node with containers. The range must be free on the machine's Engine.
 //!
-//! Ranges are the cluster's to give, but clusters know nothing of each other, and two of them on one Engine would both begin with the
-//! first. So a node asks for one that the Engine has free. What other nodes of its own cluster have is never asked for.
+//! The cluster assigns ranges, but two clusters on one Engine would both start with the first. So a node asks for a range that is
+//! free on the Engine and among its cluster's nodes.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::registration::{is_free, prefix_for};
 
-/// Reserves a range on the Engine for a node of so many pods that is not there yet.
+/// Reserves a range on the Engine for a new node with this many pods.
 pub(super) async fn reserve(
     view: &View,
     server: &ServerOptions,
@@ -24,10 +24,10 @@ pub(super) async fn reserve(
     coracle_runtime_docker::reserve(docker, ranges).await
 }
 
-/// All ranges that the cluster may give, beginning somewhere that the seed says: a cluster that is stopped has nothing on the Engine, and
-/// should find its range free when it comes back.
+/// All ranges of the cluster, from a position that the seed chooses. A stopped cluster holds nothing on the Engine, and should find its
+/// range free when it returns.
 fn ranges(server: &ServerOptions, seed: &str, pods: u32) -> impl Iterator<Item = (Ipv4Addr, u8)> + use<> {
-    // Where the cluster has not so many addresses, the node has them all.
+    // If the cluster's range is too small, the node takes all of it.
     let prefix = prefix_for(server.pod_prefix, pods).unwrap_or(server.pod_prefix);
     let count = 1_u32 << (prefix - server.pod_prefix);
     let digest = Sha256::digest(seed.as_bytes());

@@ -17,8 +17,7 @@ const PREFIX: u8 = 24;
 
 /// Makes the Node object unless it is there, and takes over the pod range that it was given.
 ///
-/// A new one asks for `range`, or for one that has room for its pods where those that the cluster gives have not; where that is another
-/// node's since, for any.
+/// A new node asks for `range`, or for a wider range if the default is too small. If another node has taken it, any range will do.
 pub(super) async fn register(
     process: &Process,
     config: &mut NodeConfig,
@@ -58,8 +57,7 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// A range with an address for each of so many pods of WebAssembly, which have its upper half, that no node has; `None`: what the cluster
-/// gives has room for them, or there is none.
+/// A free range whose upper half holds this many WebAssembly pods. `None`: the default range suffices, or no range is free.
 fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Addr, u8)> {
     free_range((server.pod_network.into(), server.pod_prefix), &taken(view), pods)
 }
@@ -81,14 +79,14 @@ fn parse(range: &str) -> Option<(u32, u8)> {
     Some((network.parse::<Ipv4Addr>().ok()?.into(), prefix.parse().ok().filter(|prefix| (1..=32).contains(prefix))?))
 }
 
-/// The last one of the cluster's ranges that is large enough and free: those that the cluster gives begin at the first.
+/// The last free range that is large enough. The cluster assigns default ranges from the start.
 fn free_range((network, prefix): (u32, u8), taken: &[(u32, u8)], pods: u32) -> Option<(Ipv4Addr, u8)> {
     let wanted = prefix_for(prefix, pods).filter(|wanted| *wanted != PREFIX)?;
     let mut ranges = (0..1_u32 << (wanted - prefix)).rev().map(|index| network + (index << (32 - wanted)));
     ranges.find(|first| !overlaps((*first, wanted), taken)).map(|first| (first.into(), wanted))
 }
 
-/// The prefix of a range whose halves have an address for each of so many pods each; `None`: the cluster's own is not so large.
+/// The prefix of a range with room for `pods` in each half. `None`: the cluster's range is too small.
 pub(super) fn prefix_for(cluster: u8, pods: u32) -> Option<u8> {
     // The last address of the upper half is for broadcasts.
     (cluster..=PREFIX).rev().find(|prefix| (1_u32 << (31 - prefix)) > pods)

@@ -16,7 +16,7 @@ use crate::node::{Carrier, Host, Joining, Keeper, News};
 use crate::process::Process;
 use crate::{ClusterClock, Error, images};
 
-/// What a node has under virtual time.
+/// A node's capacity under virtual time.
 const VIRTUAL_CAPACITY: Capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
 
 /// Makes the node that runs pods, and its Node object unless the cluster has it.
@@ -73,7 +73,7 @@ pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSen
     Ok(Joining { name: config.name, agent, runtime: Carrier::Real(runtime), keeper })
 }
 
-/// What the runtimes of a node are made of.
+/// The inputs for creating a node's runtimes.
 pub(super) struct Making<'a> {
     pub(super) site: &'a Site,
     pub(super) process: &'a Process,
@@ -84,7 +84,7 @@ pub(super) struct Making<'a> {
 }
 
 impl Making<'_> {
-    /// Starts the runtimes, and says in the node's configuration what they are.
+    /// Starts the runtimes and describes them in the node's configuration.
     fn runtimes(self, config: &mut NodeConfig) -> Result<Arc<dyn Runtime>, Error> {
         #[cfg(feature = "docker")]
         if let Some(socket) = super::docker::socket(&self.site.settings) {

@@ -1,4 +1,4 @@
-//! A data directory that is damaged, incomplete or mixed up: one clear line, and no cluster that has forgotten what it was told.
+//! A damaged, incomplete or mixed-up data directory gives one clear error line, never a cluster that has lost writes.
 
 use std::fs;
 use std::path::Path;

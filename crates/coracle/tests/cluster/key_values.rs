@@ -1,4 +1,4 @@
-//! Guests' key-value store on three members: what one guest writes every other reads, wherever it runs.
+//! Guests' key-value store on three members: every guest reads every write, on any member.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ async fn nodes(cluster: &Cluster) -> Vec<String> {
     .await
 }
 
-/// A pod that does something with a bucket.
+/// A pod that calls a bucket.
 struct Caller<'a> {
     cluster: &'a Cluster,
     namespace: &'a str,
@@ -54,7 +54,7 @@ impl Caller<'_> {
         at_last("the pod is taken", PATIENCE, async || self.cluster.apply(&pod.to_string()).await.ok()).await;
     }
 
-    /// What it said when it was done.
+    /// The pod's output after it has ended.
     async fn said(&self, name: &str) -> String {
         let path = format!("/api/v1/namespaces/{}/pods/{name}", self.namespace);
         at_last("the pod ends", PATIENCE, async || {
@@ -138,7 +138,7 @@ async fn what_was_acknowledged_outlives_the_leader() {
     let at = |id: u64| nodes[usize::try_from(id).unwrap() - 1].clone();
     let others: Vec<u64> = cluster.members().into_iter().filter(|id| *id != lost).collect();
     assert_eq!(caller.call("before", &at(lost), "stock count n 20").await, "count n 20 Ok(20)\n");
-    // It goes on while the leader is killed: a call whose outcome nobody knows is told so, and no other is lost.
+    // The guest keeps writing while the leader is killed. A call with an unknown outcome reports that, and no other call is lost.
     caller.start("meanwhile", &at(others[0]), "stock set a kept -- count n 20").await;
     let kept = caller.call("kept", &at(others[1]), "stock wait a").await;
     assert_eq!(kept, "wait a Ok(Some(\"kept\"))\n");

@@ -1,4 +1,4 @@
-//! Several members in one process: what one is told the others know, and what is left when some are killed.
+//! Several members in one process: replication, and the loss of members.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn succeeded(response: &Response) {
     assert!(response.is_success(), "{:?}", response.failure());
 }
 
-/// Creates through a member, again and again while nobody leads; a create whose outcome was not known may be there already.
+/// Creates through a member, and retries while there is no leader. A create with an unknown outcome may already have succeeded.
 async fn create_at_last(cluster: &Cluster, member: u64, name: &str) {
     at_last("somebody leads again", Duration::from_secs(20), async || {
         let response = cluster.member(member).request(create(name)).await.unwrap();

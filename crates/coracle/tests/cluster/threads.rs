@@ -1,4 +1,4 @@
-//! The threads that a cluster leaves in its process: none, whatever its pods did.
+//! A stopped cluster leaves no thread in its process, regardless of its pods.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use serde_json::json;
 /// Set in the process that runs this test alone.
 const ALONE: &str = "CORACLE_TEST_IS_ALONE";
 
-/// Pools whose threads last longer: that of the test's own runtime, and the process's for compiling WebAssembly, named after who began it.
+/// Pools whose threads outlive a cluster: the test's runtime, and the process-wide compiler pool, which inherits its creator's name.
 const POOLS: [&str; 2] = ["tokio-rt-worker", "coracle-wasm"];
 
 /// The other threads of the process, by name.

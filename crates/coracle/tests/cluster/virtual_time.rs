@@ -6,7 +6,7 @@ use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, Script};
 use serde_json::{Value, json};
 
-/// What an hour of virtual time may take on a busy machine, unoptimized; a second that really passes is far beyond it.
+/// The real time allowed for a virtual hour, unoptimized on a busy machine. A test that really waits exceeds it.
 const REAL_TIME_MAX: Duration = Duration::from_secs(20);
 
 fn virtual_cluster() -> ClusterBuilder {
@@ -322,8 +322,8 @@ mod guests {
         cluster.wait_for("pod/command", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
     }
 
-    /// A program of `tests/guests` that ends by itself when it is told to, with 1, or, if it is `deaf`, never.
-    /// Its pod has 100 seconds, and then 40 to end: how it ended, and when.
+    /// Runs a program of `tests/guests` that exits with 1 on termination, or never if it is `deaf`. Its pod has 100
+    /// seconds, then 40 of grace. Returns how and when it ended.
     async fn steadfast(words: Value) -> (Value, u64) {
         let cluster = virtual_cluster().nodes(1).image("example.com/steadfast:1", component("steadfast"));
         let cluster = cluster.start().await.unwrap();

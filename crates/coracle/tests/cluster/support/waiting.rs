@@ -1,11 +1,11 @@
-//! Waits for what nobody announces.
+//! Polls for conditions that have no notification.
 
 use std::time::Duration;
 
-/// How often it is looked.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// What there is to see at last; it must be there within that time.
+/// Polls until `look` returns a value, and fails after `patience`.
 pub(crate) async fn at_last<T>(what: &str, patience: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let seen = async {
         loop {

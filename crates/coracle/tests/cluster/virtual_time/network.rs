@@ -43,7 +43,7 @@ async fn serve(cluster: &Cluster, name: &str, args: &[&str], protocol: &str) {
     cluster.wait_for(&format!("pod/{name}"), "Ready", Duration::from_mins(1)).await.unwrap();
 }
 
-/// Waits until a pod has ended, and answers its last word.
+/// Waits until a pod has ended, and returns its last message.
 async fn said(cluster: &Cluster, name: &str, phase: &str) -> String {
     let ended = cluster.wait_for(&format!("pod/{name}"), &format!("phase={phase}"), Duration::from_mins(2)).await;
     let pod = read(cluster, &format!("/api/v1/namespaces/default/pods/{name}")).await;
