@@ -1,8 +1,9 @@
 //! Backups: one file from which a cluster begins again, on the same machine or a new one.
 //!
-//! A file is a readable head (the version, when it was saved, how it is protected) and sealed pieces: the cluster's authority and
-//! keys, the place in the log, and the state, which has a checksum of its own. Each piece is bound to the head, its number, and
-//! whether it is the last, so that every change, gap, cut and mixture is noticed. The key of a backup opens the whole cluster.
+//! A file is a readable head (the version, when it was saved, how it is protected) and sealed pieces. They hold the cluster's
+//! authority and keys, the place in the log, and the state, which has a checksum of its own. Each piece is bound to the head, its
+//! number, and whether it is the last. So the reader notices every change, gap, cut and mixture. The key of a backup opens the
+//! whole cluster.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The shortest passphrase that is taken, in bytes.
 const PASSPHRASE_MIN: usize = 8;
 
-/// What opens a backup.
+/// The key or passphrase that opens a backup.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum BackupKey {
@@ -48,7 +49,7 @@ impl std::fmt::Debug for BackupKey {
     }
 }
 
-/// What a backup says without its key.
+/// The part of a backup that is readable without its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupHead {
     /// When it was saved.
@@ -70,7 +71,7 @@ enum Protection {
     Passphrase([u8; SALT]),
 }
 
-/// What is sealed.
+/// The sealed part of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupContents {
     /// The index of the last entry that is in the state.
@@ -83,7 +84,7 @@ pub struct BackupContents {
     pub state: Bytes,
 }
 
-/// What a running member seals its backups with.
+/// A running member's identity and keys for its backups.
 #[derive(Clone, Debug)]
 pub struct BackupSource {
     /// The files by which the cluster proves itself: names and texts.
@@ -93,8 +94,8 @@ pub struct BackupSource {
 }
 
 impl BackupSource {
-    /// A backup of a state, in pieces: the state as the store encodes it, the index and term of the last entry in it, the cluster's uid,
-    /// and the time. It is sealed with the passphrase or, without one, with the keys to the data.
+    /// Makes the pieces of a backup. It takes the encoded state, its last index and term, the cluster's uid, and the time. It is sealed
+    /// with the passphrase or, without one, with the keys to the data.
     ///
     /// # Errors
     ///
@@ -206,7 +207,7 @@ impl BackupHead {
         w.finish()
     }
 
-    /// The head of a file, its bytes, and what is behind it.
+    /// The head of a file, its bytes, and the rest of the file.
     fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), Damage> {
         let Some(behind_magic) = file.strip_prefix(MAGIC) else { return Err("it is no backup of a cluster".into()) };
         let mut outer = Reader::new(behind_magic);
@@ -318,7 +319,7 @@ pub(crate) fn write_backup_on(files: &dyn Files, file: &Path, pieces: BackupPiec
 ///
 /// # Errors
 ///
-/// When the file cannot be read, is no backup, is of a newer version, is damaged or cut off, or the key does not open it.
+/// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open it.
 pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupContents), Error> {
     let absent = || Error::file("read", file, io::ErrorKind::NotFound.into());
     let bytes = files::read(&Machine, file).map_err(|source| Error::file("read", file, source))?.ok_or_else(absent)?;
@@ -342,7 +343,7 @@ enum Unreadable {
     Longer(usize),
 }
 
-/// What a file holds behind its head.
+/// Opens the pieces after the head.
 fn open_contents(head: &[u8], mut rest: &[u8], sealer: &Sealer) -> Result<BackupContents, Unreadable> {
     let binding = binding(head);
     let mut plain = Vec::with_capacity(rest.len());
@@ -368,7 +369,7 @@ fn open_contents(head: &[u8], mut rest: &[u8], sealer: &Sealer) -> Result<Backup
     Ok(BackupContents::decode(&plain)?)
 }
 
-/// What ties pieces to their head.
+/// The value that binds pieces to their head.
 fn binding(head: &[u8]) -> String {
     hexadecimal(&Sha256::digest(head))
 }

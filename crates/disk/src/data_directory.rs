@@ -1,7 +1,7 @@
 //! A cluster's data directory, and the file of keys without which nothing in it can be read.
 //!
-//! The file of keys lies elsewhere where the program has a place for it; the directory names it. Who takes the directory alone, in a
-//! backup or with a stolen disk that held no more, has nothing.
+//! The file of keys lies elsewhere where the program has a place for it; the directory names it. A copy of the directory alone, from
+//! a backup or a stolen disk, is unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl DataDirectory {
             }
         };
         let sealer = Sealer::open_file(&*files, &key_file, is_new)?;
-        // A process that was killed may have left names that are there and not durable. What this one writes relies on them.
+        // A killed process may have left names that exist but are not durable. This process's writes rely on them.
         for folder in [path, folder_of(&key_file)] {
             files.sync_folder(folder).map_err(|source| Error::file("write", folder, source))?;
         }
@@ -97,7 +97,7 @@ impl DataDirectory {
         Self { files: Arc::clone(&self.files), path: self.path.join(name), sealer: self.sealer.clone() }
     }
 
-    /// What a member keeps in it: the directory itself, or a folder in it where it has several of them.
+    /// A member's part of the directory: all of it, or a subfolder if several members share it.
     #[must_use]
     pub fn of_member(&self, id: MemberId, members: u64) -> Self {
         if members == 1 { self.clone() } else { self.folder(&format!("member-{}", id.0)) }

@@ -1,10 +1,10 @@
-//! What can go wrong with a member's files.
+//! The errors of a member's files.
 
 use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// An error of the disk or of what it holds: one readable line, and a kind to match on.
+/// An error of the disk or of its data: one readable line, and a kind to match on.
 #[derive(Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -14,7 +14,7 @@ pub struct Error {
 
 type Source = Box<dyn std::error::Error + Send + Sync>;
 
-/// What sort of error it is.
+/// The category of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -42,7 +42,7 @@ impl Error {
         Self::new(ErrorKind::Unusable, format!("cannot {what} {}", path.display())).because(Advised(source))
     }
 
-    /// What sort of error it is.
+    /// The error's category.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
@@ -65,7 +65,7 @@ impl std::error::Error for Error {
     }
 }
 
-/// An error of a file, with what the owner of the machine can do about it.
+/// A file error with advice for the machine's owner.
 #[derive(Debug)]
 pub(crate) struct Advised(pub(crate) io::Error);
 

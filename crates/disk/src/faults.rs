@@ -1,4 +1,4 @@
-//! The log, its snapshots and the directory around them on a disk that fails: what was acknowledged is there, and the member starts.
+//! The log, its snapshots and the directory around them on a disk that fails: acknowledged writes survive, and the member starts.
 //!
 //! A test draws everything from its seed. `CORACLE_DISK_SEEDS` says how many seeds each test tries.
 
@@ -12,7 +12,7 @@ mod power;
 pub(crate) use forgetful::{Fault, Forgetful};
 pub(crate) use member::{HOME, ID, KEYS};
 
-/// The seeds that a test tries: so many, or as many as the environment asks for.
+/// The seeds that a test tries: `default`, or as many as the environment asks for.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("CORACLE_DISK_SEEDS").ok();
     0..asked.map_or(default, |seeds| seeds.parse().expect("CORACLE_DISK_SEEDS is a number"))

@@ -1,4 +1,4 @@
-//! What this crate asks of a file system, so that tests can give it one that loses whatever a real disk may lose.
+//! The file system interface of this crate. Tests implement it with the losses of a real disk.
 //!
 //! A name is durable after [`Files::sync_folder`], the bytes of a file after [`File::sync`]: POSIX promises no more.
 
@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a new file is called until it is whole and durable.
+/// The temporary name of a new file until it is complete and durable.
 pub(crate) const UNFINISHED: &str = "unfinished";
 
 /// How a file is opened.
@@ -18,7 +18,7 @@ pub(crate) enum Access {
     Read,
     /// To be changed; it must be there.
     Change,
-    /// To be written from its first byte on, for this user only. What was there is gone.
+    /// To be written from its first byte on, for this user only. Earlier contents are lost.
     New,
 }
 
@@ -26,7 +26,7 @@ pub(crate) enum Access {
 pub(crate) trait Files: Debug + Send + Sync {
     /// Opens a file.
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>>;
-    /// Takes a file, which is made when it is not there, for this process and as long as the lock lives; `None` when another has it.
+    /// Locks a file, and creates it if it is missing. `None` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>>;
     /// Whether a file or folder is there.
     fn is_there(&self, path: &Path) -> bool;
@@ -48,8 +48,8 @@ pub(crate) trait File: Read + Write + Seek + Debug + Send {
     fn length(&self) -> io::Result<u64>;
     /// Cuts it off, or makes it longer by zeros.
     fn set_length(&mut self, length: u64) -> io::Result<()>;
-    /// Makes durable what was written, and the length. After an error nothing is known of either, and another call may succeed
-    /// without having written anything: the kernel forgets what it could not write.
+    /// Makes the written bytes and the length durable. After an error both are unknown. Another call may then succeed without
+    /// writing, because the kernel drops failed writes.
     fn sync(&mut self) -> io::Result<()>;
 }
 

@@ -1,7 +1,7 @@
-//! What a member keeps on disk: its log, its snapshots, the keys that seal them, and backups.
+//! A member's data on disk: its log, its snapshots, the keys that seal them, and backups.
 //!
-//! This crate writes files and makes them durable. It knows Raft's batches and entries, but not what they mean: a state is bytes
-//! here, and what became durable is told to a function that the driver gives.
+//! This crate writes files and makes them durable. It treats Raft's entries and states as opaque bytes, and reports durability
+//! through the driver's callback.
 
 mod backup;
 mod data_directory;

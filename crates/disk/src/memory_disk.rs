@@ -1,4 +1,4 @@
-//! What a member of an in-memory cluster keeps while it is stopped: its log and its last snapshot, for as long as the process lives.
+//! The log and last snapshot of an in-memory cluster's member. They survive the member's restarts, but not the process.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -8,7 +8,7 @@ use coracle_raft::WalBatch;
 
 use crate::Found;
 
-/// A disk that is none.
+/// A stand-in for a disk.
 #[derive(Debug, Default)]
 pub struct MemoryDisk {
     kept: Mutex<Kept>,
@@ -42,7 +42,7 @@ impl MemoryDisk {
         self.lock().snapshots.get(&index).cloned()
     }
 
-    /// What a member that starts again begins with; `None` for one that never wrote anything.
+    /// The state for a restart; `None` for one that never wrote anything.
     pub fn found(&self) -> Option<Found> {
         let kept = self.lock();
         if !kept.written {
@@ -73,7 +73,7 @@ mod tests {
         let state = || disk.found().unwrap().state;
         disk.save(3, Bytes::from_static(b"3"));
         name(3);
-        // One of its own, and one that another member sent meanwhile.
+        // The member's own snapshot, and one that another member sent meanwhile.
         disk.save(5, Bytes::from_static(b"5"));
         disk.save(9, Bytes::from_static(b"9"));
         assert_eq!(state(), Some(Bytes::from_static(b"3")));

@@ -1,8 +1,8 @@
-//! Sealing of what is kept on disk: the log, snapshots, checkpoints and private keys are unreadable without a file of keys.
+//! Sealing of the data on disk: the log, snapshots, checkpoints and private keys are unreadable without a file of keys.
 //!
-//! A sealed text is AES-256-GCM under a key of its own, derived from the file's key and a random salt: so any number of
-//! records can be sealed with random nonces, and never is one derived from a place in the log, which may be written twice.
-//! Nothing here knows what it seals; where a text belongs (its purpose) is bound to it, so that none can stand in for another.
+//! Each text is sealed with AES-256-GCM under its own key, derived from the file's key and a random salt. So random nonces are
+//! safe for any number of records. No nonce derives from a log position, which may be written twice. Each text is bound to its
+//! purpose, so none can stand in for another.
 
 use std::fmt::{self, Write as _};
 use std::num::NonZeroU32;
@@ -23,7 +23,7 @@ const ID: usize = 4;
 const HEAD: usize = 1 + ID + SALT + NONCE_LEN;
 /// How often a passphrase is hashed (OWASP's number for PBKDF2 with SHA-256): a guess takes a tenth of a second.
 const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not zero");
-/// What a file of keys begins with.
+/// The heading of a key file.
 const HEADING: &str = "# The key to a Coracle cluster's data, newest first. Without this file the data cannot be read: keep a copy elsewhere.\n";
 
 /// The keys to a data directory.
@@ -43,7 +43,7 @@ struct Key {
 /// Why a sealed text cannot be opened.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OpenError {
-    /// It was changed, or is none.
+    /// The bytes were changed, or are not a sealed text.
     #[error("it is damaged, or was not sealed for this place")]
     Damaged,
     /// It was sealed by a later version.
@@ -111,7 +111,7 @@ impl Sealer {
         sealed
     }
 
-    /// Opens what was sealed for the same purpose.
+    /// Opens a text that was sealed for the same purpose.
     pub(crate) fn open(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, OpenError> {
         match sealed.first() {
             Some(&FORMAT) if sealed.len() >= HEAD => {}
@@ -145,7 +145,7 @@ impl Sealer {
         self.write(files)
     }
 
-    /// The keys become as durable as what is sealed with them.
+    /// The keys become as durable as the data that they seal.
     fn write(&self, files: &dyn Files) -> Result<(), Error> {
         let mut text = HEADING.to_owned();
         for key in &self.keys {
@@ -190,7 +190,7 @@ impl Key {
     }
 }
 
-/// What a sealed text is bound to: its head and where it belongs.
+/// The associated data of a sealed text: its head and where it belongs.
 fn associated(purpose: &str, head: &[u8]) -> Vec<u8> {
     [&head[..=ID], purpose.as_bytes()].concat()
 }

@@ -1,7 +1,7 @@
 //! The log on disk: one file, one fsync for all batches that wait, on a thread of its own.
 //!
-//! What is told as durable is durable. Snapshots are files beside the log: each is written whole, synced, renamed, and only then
-//! named in the log. Every record and every snapshot is sealed, and bound to its place.
+//! The log reports a batch only after it is durable. Snapshots are files beside the log: each is written whole, synced, renamed,
+//! and only then named in the log. Every record and every snapshot is sealed, and bound to its place.
 
 use std::fmt;
 use std::io;
@@ -29,12 +29,12 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// How many batches are committed together at most.
 const BATCHES_PER_COMMIT: usize = 256;
 
-/// What the threads of a log tell the driver.
+/// An event from the log's threads to the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Every batch up to this one is durable.
     Persisted(PersistId),
-    /// The log cannot be written: no later batch becomes durable. Why, and what to do about it, as a line for the owner of the member.
+    /// The log cannot be written: no later batch becomes durable. The text gives the member's owner the reason and a remedy.
     Failed(String),
     /// A snapshot is durable.
     SnapshotSaved {
@@ -95,12 +95,12 @@ impl Snapshots {
     }
 }
 
-/// What a member begins with when it starts again.
+/// The stored state of a restarting member.
 #[derive(Debug)]
 pub struct Found {
     /// The state that the log's snapshot holds, as it was encoded; `None` when the log begins with the cluster.
     pub state: Option<Bytes>,
-    /// The log and what the member may not forget. It was checked ([`Restored::check`]).
+    /// The log and the hard state. It was checked ([`Restored::check`]).
     pub raft: Restored,
 }
 
@@ -109,14 +109,14 @@ pub struct Found {
 pub struct Opened {
     /// The log, for [`Wal::start`].
     pub log: LogFile,
-    /// Whose log it is; `None` for one that was never written.
+    /// The log's member; `None` for a log that was never written.
     pub member: Option<MemberId>,
-    /// What is in it; `None` before its member was ever started.
+    /// The log's contents; `None` before its member was ever started.
     pub found: Option<Found>,
 }
 
 impl Wal {
-    /// Starts the threads, which tell the driver what is durable. They wait while `told` does.
+    /// Starts the threads, which report durability to the driver. They wait while `told` does.
     ///
     /// # Errors
     ///
@@ -149,8 +149,8 @@ impl Wal {
         Snapshots { directory: self.directory.clone() }
     }
 
-    /// Writes what is queued, closes the file and blocks until both threads have ended. A snapshot that is being saved is waited for,
-    /// because the next start may save another.
+    /// Writes the queued batches, closes the file and blocks until both threads have ended. A snapshot that is being saved is waited
+    /// for, because the next start may save another.
     pub fn close(self) {
         drop((self.batches, self.snapshots));
         for thread in self.threads {
@@ -159,7 +159,7 @@ impl Wal {
     }
 }
 
-/// Starts a thread. When a defect ends it, the driver is told that nothing is durable any more: a member that waits for a dead thread would
+/// Starts a thread. When a defect ends it, the driver is told that nothing is durable any more. A member that waits for a dead thread would
 /// look alive.
 fn thread(
     name: &'static str,
@@ -214,7 +214,7 @@ pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(),
     })
 }
 
-/// Makes sure that a directory has the log of a member: it is made for a directory that is new, and must be there in any other.
+/// Creates a member's log in a new directory, and requires it in any other.
 ///
 /// # Errors
 ///
@@ -248,8 +248,7 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
     }
 }
 
-/// Lets a log that no member uses begin behind a state: the snapshot is written first, then a log that names it takes the place of
-/// the log before.
+/// Restarts an unused log after a state. Writes the snapshot first, then replaces the log with one that names it.
 ///
 /// # Errors
 ///
@@ -272,13 +271,11 @@ pub fn begin_anew(
     Ok(())
 }
 
-/// Opens the log of a data directory, which is that of this member or, without one, of any, and reads what it holds. All of that is
-/// durable then.
+/// Opens and reads the log of a data directory. With `member`, the log must be that member's. All of that is durable then.
 ///
 /// # Errors
 ///
-/// When the log is in use, damaged, of another member or another version, when its snapshot is missing or damaged, or when the disk
-/// cannot be written.
+/// When the log is in use, damaged, or of another member or version. Also when its snapshot is missing or damaged, or the disk fails.
 pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opened, Error> {
     let path = directory.log_path();
     let corrupt = |what: String| Error::new(ErrorKind::Corrupt, format!("{} {what}", path.display()));
@@ -302,7 +299,7 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
         index => Some(load_snapshot(directory, index)?),
     };
     log.settle().map_err(|source| Error::file("write", &path, source))?;
-    // No other is being saved now: they are what was left by a process that ended before the log named them.
+    // No snapshot is being saved now. Any other is the leftover of a process that ended before the log named it.
     let named = snapshot_name(log.snapshot());
     remove_snapshots(directory, |name| name != named);
     Ok(Opened { log, member, found: Some(Found { state, raft }) })

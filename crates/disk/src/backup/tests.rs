@@ -1,4 +1,4 @@
-//! A backup is read as it was saved, by whom it was meant for, or not at all.
+//! A backup opens unchanged and with the right key, or not at all.
 
 use super::*;
 

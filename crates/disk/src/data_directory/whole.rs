@@ -1,4 +1,4 @@
-//! What is done to a data directory as a whole, while no member runs on it: new keys, a restored cluster, a survivor, its end.
+//! Operations on a whole, unused data directory: key rotation, restore, recovery and deletion.
 //!
 //! Each of these can be done again where a crash interrupted it.
 
@@ -13,9 +13,9 @@ use crate::{Error, ErrorKind};
 
 /// The private keys that a directory has, sealed.
 const PRIVATE_KEYS: [&str; 4] = [MARK, "peer-ca.key", "sa.key", "member.key"];
-/// What the folders of several members begin with.
+/// The name prefix of members' folders.
 const MEMBER: &str = "member-";
-/// What the log's file and those beside it begin with.
+/// The name prefix of the log and its companion files.
 const LOG_STEM: &str = "raft.";
 
 impl DataDirectory {
@@ -31,8 +31,8 @@ impl DataDirectory {
         Ok(if names.is_empty() { vec![String::new()] } else { names })
     }
 
-    /// Makes the directory of several members that of one: everything in the folder of the survivor but its log and its snapshots comes
-    /// up, where a log was begun for it, and the folders of the others go aside, into one of this name. Returns that if there were others.
+    /// Turns a shared directory into the survivor's own. The survivor's files move up beside its new log, except its old log and
+    /// snapshots. The other members' folders move into `aside`, whose path is returned if there were any.
     ///
     /// # Errors
     ///
@@ -71,8 +71,8 @@ impl DataDirectory {
 ///
 /// # Errors
 ///
-/// When the directory is none of a cluster's, is in use, or cannot be read or written. Nothing is lost then: the new key and the old
-/// ones stay in the file until everything is sealed anew, and it can be tried again.
+/// When the directory is not a cluster's, is in use, or cannot be read or written. You can try again: the file keeps the old and new
+/// keys until everything is resealed.
 pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     rotate_keys_on(machine(), directory)
 }
@@ -125,7 +125,7 @@ fn sealed_files(directory: &DataDirectory) -> Result<Vec<String>, Error> {
 ///
 /// # Errors
 ///
-/// When the directory is none of a cluster's, or cannot be deleted.
+/// When the directory is not a cluster's, or cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     delete_data_on(&*machine(), directory)
 }
@@ -138,8 +138,8 @@ pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), 
     remove_all(files, directory)
 }
 
-/// Removes a directory and the file of its keys. What says that it is a cluster's, and where the keys are, goes last: so it can be done
-/// again where it was interrupted.
+/// Removes a directory and the file of its keys. The cluster's mark and the pointer to the keys go last, so an interrupted removal can
+/// be repeated.
 fn remove_all(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     let removed = |path: &Path| match files.remove(path) {
         Err(error) if error.kind() != NotFound => Err(Error::file("delete", path, error)),
@@ -165,7 +165,7 @@ fn remove_all(files: &dyn Files, directory: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// When the directory is there already and not empty, when it cannot be written, and what `build` returns.
+/// When the directory is there already and not empty, when it cannot be written, and when `build` fails.
 pub fn create_whole<E: From<Error>>(
     directory: &Path,
     key_directory: Option<&Path>,
@@ -202,7 +202,7 @@ pub(crate) fn create_whole_on<E: From<Error>>(
 ///
 /// # Errors
 ///
-/// When it has something.
+/// When the directory is not empty.
 pub fn check_vacant(directory: &Path) -> Result<(), Error> {
     check_vacant_on(&*machine(), directory)
 }
@@ -215,7 +215,7 @@ fn check_vacant_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Deletes what an interrupted restore left: the name is used for nothing else.
+/// Deletes the leftovers of an interrupted restore: the name is used for nothing else.
 fn discard(files: &dyn Files, unfinished: &Path) {
     if files.is_there(unfinished)
         && let Err(error) = remove_all(files, unfinished)

@@ -1,4 +1,4 @@
-//! The bytes of a file on a disk that fails: what programs read, what is on the disk, and what is on the way there.
+//! The bytes of a file on a disk that fails: in the page cache, on the disk, and in between.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ const ZEROS: Sector = [0; SECTOR];
 /// A file's bytes.
 #[derive(Debug, Default)]
 pub(super) struct Bytes {
-    /// What programs read: the kernel's memory.
+    /// The bytes that programs read: the kernel's memory.
     pub(super) now: Vec<u8>,
     disk: BTreeMap<usize, Sector>,
     disk_length: usize,
-    /// What the sectors held that were written since the last sync, each time, the newest last.
+    /// Every version of each sector written since the last sync, the newest last.
     on_the_way: BTreeMap<usize, Vec<Sector>>,
     /// The lengths since then.
     lengths: Vec<usize>,
@@ -44,13 +44,13 @@ impl Bytes {
         let before = self.now.len();
         self.now.resize(length, 0);
         self.lengths.push(length);
-        // What is cut off comes back as zeros when the file grows again.
+        // Truncated bytes come back as zeros when the file grows again.
         self.touch(length, before);
     }
 
     fn touch(&mut self, from: usize, to: usize) {
         for index in from / SECTOR..to.div_ceil(SECTOR).max(from / SECTOR) {
-            // Most of what is written are zeros where there are zeros.
+            // Most writes put zeros over zeros.
             let whole = self.now.get(index * SECTOR..(index + 1) * SECTOR);
             if !self.on_the_way.contains_key(&index) && whole == Some(self.disk.get(&index).unwrap_or(&ZEROS)) {
                 continue;
@@ -78,7 +78,7 @@ impl Bytes {
         self.disk_length = length.filter(|_| rng.below(2) == 0).unwrap_or(self.disk_length);
     }
 
-    /// The kernel needs its memory for something else: what it takes for written is read from the disk again.
+    /// Evicts pages that the kernel considers clean, so reads see the disk's version.
     pub(super) fn evict(&mut self, rng: &mut Rng) {
         for index in 0..self.now.len().div_ceil(SECTOR) {
             if !self.on_the_way.contains_key(&index) && rng.below(2) == 0 {
@@ -89,8 +89,8 @@ impl Bytes {
         }
     }
 
-    /// The power goes: of each sector on the way any state is on the disk, or one state up to some byte and the one before behind it.
-    /// `kept` of 10 keep their newest state.
+    /// Cuts the power. Each unsynced sector keeps any of its versions, or tears between two consecutive ones. `kept` of 10 keep their
+    /// newest state.
     pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
         for (index, mut states) in std::mem::take(&mut self.on_the_way) {
             states.insert(0, self.disk.get(&index).copied().unwrap_or([0; SECTOR]));

@@ -20,14 +20,14 @@ fn a_file_that_finds_no_room_leaves_nothing_in_the_way_of_others() {
     assert_eq!(disk.files().list(&directory.path().join("snapshots")).unwrap(), ["1"]);
 }
 
-/// The texts that a cluster is born with: a certificate that anybody may read, and its key.
+/// The texts that a cluster is born with: a public certificate, and its key.
 const PAIRS: [(&str, &str); 2] = [("peer-ca.crt", "peer-ca.key"), ("ca.crt", MARK)];
 
 fn directory(disk: &Forgetful) -> Result<DataDirectory, Error> {
     DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
 }
 
-/// Does something with the power going at each of its operations, one after the other, and then again on what is left.
+/// Cuts the power at each operation of `work` in turn, and then repeats the work on the remains.
 fn at_every_operation(
     prepared: impl Fn(&Forgetful),
     work: impl Fn(&Forgetful) -> Result<(), Error>,
@@ -55,7 +55,7 @@ fn at_every_operation(
     }
 }
 
-/// A start as the driver makes it: what is new gets a log, certificates and keys, and `MARK` as the last.
+/// A start as the driver makes it: a new directory gets a log, certificates and keys, and `MARK` as the last.
 fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
     let directory = directory(disk)?;
     prepare(&directory, ID, directory.life())?;
@@ -126,7 +126,7 @@ fn a_directory_that_is_restored_appears_whole_or_not_at_all() {
         |disk, operation| {
             if let Err(error) = restore(disk) {
                 assert_eq!(error.kind(), ErrorKind::Invalid, "operation {operation}: {}", line(error));
-                // It is there, though nobody was told so; a member that starts with it relies on it.
+                // The directory exists, although the call never reported success. A member that starts with it relies on it.
                 directory(disk).unwrap();
             }
             disk.cut_power();

@@ -1,4 +1,4 @@
-//! A file system that loses what a real one may lose: bytes and names that were not synced, and what a failed sync left.
+//! A file system with the losses of a real one: unsynced bytes and names, and the remains of a failed sync.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,7 +12,7 @@ use super::bytes::Bytes;
 use super::names::Names;
 use crate::files::{Access, File, Files, Lock};
 
-/// What happens at an operation.
+/// A fault that strikes an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The process ends in the middle of it.
@@ -21,7 +21,7 @@ pub(crate) enum Fault {
     Sync,
     /// The disk is full from here on: any write may find no room, because not every file system writes in place.
     Full,
-    /// The disk is full from here on, and what is there can be written over.
+    /// The disk is full from here on, and existing bytes can be written over.
     NoRoom,
     /// The disk can only be read from here on: its file system has met an error.
     ReadOnly,
@@ -37,7 +37,7 @@ struct State {
     nodes: Vec<Option<Bytes>>,
     names: Names,
     locks: BTreeSet<PathBuf>,
-    /// How often a process has begun: what belongs to an earlier one does nothing any more.
+    /// Counts process starts. Handles of an earlier process have no effect.
     process: u64,
     operations: u64,
     fault: Option<(u64, Fault)>,
@@ -71,7 +71,7 @@ impl Forgetful {
         Arc::new(self.clone())
     }
 
-    /// Something goes wrong at the so many-th operation from now on that changes the disk.
+    /// Injects a fault after this many further operations that change the disk.
     pub(crate) fn fail_at(&self, operation: u64, fault: Fault) {
         let mut state = self.lock_state();
         state.fault = Some((state.operations + operation, fault));
@@ -82,12 +82,12 @@ impl Forgetful {
         self.lock_state().operations
     }
 
-    /// What has gone wrong, if anything has.
+    /// The active fault, if any.
     pub(super) fn condition(&self) -> Option<Fault> {
         self.lock_state().condition
     }
 
-    /// The process ends, and another begins. The kernel still has what the first one wrote.
+    /// The process ends, and another begins. The kernel still has the first one's writes.
     pub(crate) fn begin_process(&self) {
         let state = &mut *self.lock_state();
         for file in state.nodes.iter_mut().flatten() {
@@ -107,7 +107,7 @@ impl Forgetful {
         state.begin();
     }
 
-    /// What a file has, as programs read it.
+    /// A file's bytes, as programs read them.
     pub(crate) fn bytes(&self, path: &Path) -> Vec<u8> {
         let state = self.lock_state();
         let node = state.find(path).expect("the file is there");
@@ -153,7 +153,7 @@ impl State {
         if self.condition == Some(Fault::ReadOnly) { Err(ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(false) }
     }
 
-    /// As [`Self::enter`], for what is done or not: the process may end before or after it.
+    /// As [`Self::enter`], for an atomic operation: the process may end before or after it.
     fn enter_whole(&mut self) -> io::Result<()> {
         if self.enter()? && self.rng.below(2) == 0 { Err(io::Error::other("the process has ended")) } else { Ok(()) }
     }

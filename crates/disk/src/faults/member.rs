@@ -1,4 +1,4 @@
-//! A member that writes whatever Raft may ask of a log, and remembers what it was told of it.
+//! A member that makes every kind of write that Raft may ask for, and remembers the acknowledged ones.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,14 +19,14 @@ pub(crate) const ID: MemberId = MemberId(1);
 pub(crate) const HOME: &str = "/home/data";
 pub(crate) const KEYS: &str = "/home/keys";
 
-/// The member. It lives as long as nothing goes wrong, and then begins again with what the disk has.
+/// The member. It lives as long as nothing goes wrong, and then begins again from the disk.
 pub(super) struct Member {
     rng: Rng,
     /// How many share the directory.
     members: u64,
-    /// What it was told is durable.
+    /// The state acknowledged as durable.
     durable: Restored,
-    /// What it has asked for.
+    /// The state after all requested writes.
     asked: Restored,
     batches: u64,
     /// States that were saved, by their index.
@@ -53,7 +53,7 @@ impl Member {
         }
     }
 
-    /// Starts, and hears so many times that something became durable before it ends. An error is what its owner reads.
+    /// Starts, and ends after `rounds` acknowledgements. An error is the message for the machine's owner.
     pub(super) fn live(&mut self, disk: &Forgetful, rounds: u64) -> Result<(), String> {
         let whole = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).map_err(line)?;
         let directory = whole.of_member(ID, self.members);
@@ -89,7 +89,7 @@ impl Member {
         failed.into_inner().map_or(Ok(()), Err)
     }
 
-    /// Begins with what the disk has: everything that was acknowledged, and of what was on its way all or nothing.
+    /// Starts from the disk, which must have every acknowledged write, and each unacknowledged one whole or not at all.
     fn begin(&mut self, found: Option<Found>) {
         let (state, raft) = found.map_or((None, Restored::default()), |found| (found.state, found.raft));
         let found = comparable(&raft);
@@ -132,7 +132,7 @@ impl Member {
         let mut state = self.asked.hard_state;
         let mut first = self.last() + 1;
         if self.rng.below(4) == 0 {
-            // Another leader replaces what was not committed.
+            // Another leader replaces the uncommitted entries.
             state.term += 1;
             first -= self.rng.below(first - state.commit);
         }
@@ -186,7 +186,7 @@ impl Member {
     }
 }
 
-/// What a member may not lose. It may know less of what is committed than its snapshot says.
+/// The state that a member must not lose. Its commit index may lag behind its snapshot.
 fn comparable(raft: &Restored) -> Restored {
     let mut raft = raft.clone();
     raft.hard_state.commit = raft.hard_state.commit.max(raft.snapshot.mark.index);

@@ -7,7 +7,7 @@ use coracle_base::Rng;
 /// A name in a folder, which is known by its number.
 type Name = (usize, String);
 
-/// Which names there are, and what they name.
+/// The names and their files.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     now: BTreeMap<Name, usize>,
@@ -28,7 +28,7 @@ impl Names {
             .collect()
     }
 
-    /// What still has a name, or may have one again.
+    /// The files that have a name, or may regain one.
     pub(super) fn nodes(&self) -> BTreeSet<usize> {
         let changed = self.changes.iter().flatten().filter_map(|(_, node)| *node);
         self.now.values().chain(self.disk.values()).copied().chain(changed).collect()
@@ -39,7 +39,7 @@ impl Names {
         self.changes.push(change);
     }
 
-    /// The changes of a folder are durable, and what these rely on.
+    /// Makes a folder's changes durable, with the changes that they depend on.
     pub(super) fn sync(&mut self, folder: usize) {
         let mut needed = BTreeSet::new();
         let mut kept: Vec<_> = Vec::new();

@@ -37,7 +37,7 @@ fn whatever_goes_wrong_a_member_starts_again_with_all_that_was_acknowledged() {
     }
 }
 
-/// What the owner reads when this happens at every operation of a member's life, one after the other.
+/// The error messages when this fault strikes each operation of a member's life in turn.
 fn lines(fault: Fault) -> Vec<String> {
     let mut lines = Vec::new();
     for operation in (1..100).step_by(3) {

@@ -1,9 +1,9 @@
-//! The log's file: records one after the other, each durable before the next is begun. What is no longer needed is left behind by
-//! writing the rest anew.
+//! The log's file: records one after the other, each durable before the next is begun. Compaction copies the needed records into
+//! a new file.
 //!
 //! Each record is sealed for its number, so that none can be changed, moved or stand in for another. Behind the last one there are
 //! zeros, written ahead: a write that does not make the file longer is durable sooner. A crash can leave the last record unfinished,
-//! which was never called durable and is passed over. Nothing here knows what a member does with its log.
+//! which was never called durable and is passed over. This module does not interpret the entries.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -17,12 +17,12 @@ use super::records::{self, Head};
 use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of, make_folders};
 use crate::seal::Sealer;
 
-/// What the file begins with, before the number of its layout.
+/// The first bytes of the file, before its format number.
 const MAGIC: [u8; 7] = *b"coracle";
 /// The layout of the file; any other is refused. None of the earlier ones was released.
 pub(super) const FORMAT: u8 = 6;
 /// How far ahead zeros are written, in bytes. Every write meanwhile waits for them, and all members of a group get there with the same
-/// entry: a quarter of a MiB takes about a millisecond, and more at once is not cheaper.
+/// entry. A quarter of a MiB takes about a millisecond, and more at once is not cheaper.
 const AHEAD: u64 = 256 << 10;
 
 /// Why a log cannot be read.
@@ -30,22 +30,22 @@ const AHEAD: u64 = 256 << 10;
 pub(super) enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It is damaged: what, and where.
+    /// The log is damaged. The text gives the defect and its place.
     #[error("{0}")]
     Damaged(String),
-    /// It is of another layout.
+    /// The log has another format.
     #[error("its format is {0}")]
     Format(u8),
 }
 
-/// What a log holds.
+/// The contents of a log.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) head: Head,
     pub(super) log: Restored,
 }
 
-/// What goes from one file to the next.
+/// The contents to copy into the next file.
 enum Kept<'a> {
     Nothing,
     /// The records that have a place, as they are.
@@ -79,7 +79,7 @@ pub struct LogFile {
     next: u64,
     end: u64,
     ahead: u64,
-    /// Terms of entries by the index from which they hold: what a new beginning is named with.
+    /// The terms of entries by their first index, for naming the base of a compacted log.
     terms: VecDeque<(u64, u64)>,
 }
 
@@ -113,7 +113,7 @@ impl LogFile {
         }))
     }
 
-    /// Everything in it; `None` when it is not there or has nothing. What is written from here on follows it.
+    /// Everything in it; `None` when it is not there or has nothing. Later writes follow these contents.
     pub(super) fn read(&mut self, sealer: &Sealer) -> Result<Option<Contents>, ReadError> {
         let file = match self.files.open(&self.path, Access::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -149,7 +149,7 @@ impl LogFile {
                 has_state |= batch.hard_state.is_some();
                 let begins = batch.entries.first().map(|entry| entry.index);
                 if !batch.restart && begins.is_some_and(|first| first <= log.base.index) {
-                    // Of a record that was kept for its later entries. What it replaced goes, even where only earlier ones came.
+                    // The record was kept for its later entries. The entries that it replaced must go, even if it adds only compacted ones.
                     log.entries.clear();
                     batch.entries.retain(|entry| entry.index > log.base.index);
                 }
@@ -169,13 +169,13 @@ impl LogFile {
         Ok(Some(Contents { head, log }))
     }
 
-    /// Makes durable what was read: a member that begins with it tells others that it has it.
+    /// Makes the read contents durable, because the member will tell its peers that it has them.
     ///
     /// The process before may have been killed between a write and its sync, or a sync of it may have failed. Then the kernel has the last
-    /// record in its memory, and believes that it is on the disk: only when it is written again does a sync write it.
+    /// record in its memory, and believes that it is on the disk. A sync writes it only after a rewrite.
     pub(super) fn settle(&mut self) -> io::Result<()> {
         let mut file = self.files.open(&self.path, Access::Change)?;
-        // What is behind the end is nothing, or a record that was never durable.
+        // Any bytes after the end belong to a record that was never durable.
         file.set_length(self.end)?;
         if let Some((offset, record)) = &self.unsettled {
             file.seek(SeekFrom::Start(*offset))?;
@@ -217,7 +217,7 @@ impl LogFile {
         self.head.snapshot.mark.index
     }
 
-    /// Gives up what is there, and begins with a head.
+    /// Discards the contents and writes a new head.
     pub(super) fn begin(&mut self, sealer: &Sealer, head: Head) -> io::Result<()> {
         self.places.clear();
         self.terms = VecDeque::from([(head.base.index, head.base.term)]);
@@ -238,7 +238,7 @@ impl LogFile {
         self.go_on(new)
     }
 
-    /// Takes note of batches that are in the file: what the head of the next file says.
+    /// Records written batches, for the head of the next file.
     fn note(&mut self, offset: u64, batches: &[WalBatch]) {
         let mut last = 0;
         for batch in batches {
@@ -278,7 +278,7 @@ impl LogFile {
 
     /// Writes the file anew from the first record on that is still needed.
     ///
-    /// A log that cannot be written anew, because the disk is full, goes on as it is: what is in it is durable.
+    /// If a full disk prevents the rewrite, the existing log continues. Its contents are durable.
     fn leave_behind(&mut self, sealer: &Sealer) -> io::Result<()> {
         let base = self.head.base.index;
         while self.places.front().is_some_and(|place| place.last <= base) {
@@ -298,7 +298,7 @@ impl LogFile {
         self.go_on(new)
     }
 
-    /// Puts a new file with the head and what is kept in the place of the log. On an error the log is as it was.
+    /// Puts a new file with the head and the kept contents in the place of the log. On an error the log is as it was.
     fn replace(&self, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
         let path = self.path.with_extension(UNFINISHED);
         let written = self.write_new(&path, sealer, kept);
@@ -337,7 +337,7 @@ impl LogFile {
                 end += frame.len() as u64;
             }
         }
-        // With room for what comes next: a disk that has none keeps the log that it has.
+        // With room for the next records: a disk that has none keeps the log that it has.
         file.write_all(&vec![0; AHEAD as usize])?;
         file.sync()?;
         Ok(New { file, number, begin, end })
@@ -384,7 +384,7 @@ fn preamble(first: &[u8; SECTOR]) -> Result<u64, ReadError> {
     }
 }
 
-/// What a record is sealed for: none can stand in for another.
+/// The purpose that a record is sealed for: none can stand in for another.
 fn purpose(number: u64) -> String {
     format!("log record {number}")
 }

@@ -1,15 +1,15 @@
-//! How records lie in the log's file: each in sectors of its own, and each sector with a mark that says that all of it was written.
+//! The framing of the log file. Each record has its own sectors, and each sector ends with a mark that proves it complete.
 //!
-//! When the power goes, a disk may have written any of a record's sectors, and one of them only up to some byte. What it did not write is
-//! what was there before: zeros, which were durable before the record was begun. So a record was cut short if one of its sectors
-//! is without its mark, and is damaged if it has all of them and cannot be opened.
+//! When the power goes, a disk may have written any of a record's sectors, and one of them only up to some byte. The unwritten parts
+//! still hold zeros, which were durable before the record was begun. So a record was cut short if one of its sectors is without its mark.
+//! It is damaged if it has all of them and cannot be opened.
 
 use std::io::{self, BufReader, Read as _};
 
 use super::file::ReadError;
 use crate::files::File;
 
-/// What a disk writes as a whole, if it writes anything as a whole.
+/// The largest unit that a disk may write atomically.
 pub(super) const SECTOR: usize = 512;
 /// How much of a record a sector has beside its mark.
 const BODY: usize = SECTOR - 1;
@@ -63,8 +63,8 @@ impl Scan {
 
     /// The next record, sealed, and where it stands; `None` at the end, which is where the next record will stand.
     ///
-    /// A record that was cut short is the last one and was never called durable, so the log ends before it. If a later record was begun
-    /// all the same, this one had been durable and is damaged: `is_sealed` tells what a record begins with from anything else.
+    /// A record that was cut short is the last one and was never called durable, so the log ends before it. If a later record was
+    /// begun, this one had been durable and is damaged. `is_sealed` recognizes the start of a record.
     pub(super) fn next(&mut self, is_sealed: impl Fn(&[u8]) -> bool) -> Result<Option<(u64, Vec<u8>)>, ReadError> {
         let offset = self.at;
         if let Some(sealed) = self.record()? {

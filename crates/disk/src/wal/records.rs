@@ -1,4 +1,4 @@
-//! What the records of the log's file say: the head that it begins with, and batches. Each is sealed for its place.
+//! The records of the log file: a head, then batches. Each is sealed for its place.
 //!
 //! Nothing here knows of files, members' threads or snapshots.
 
@@ -6,12 +6,12 @@ use bytes::Bytes;
 use coracle_base::wire::{Damage, Reader, Writer};
 use coracle_raft::{EntryKind, HardState, LogEntry, MemberId, Membership, SnapshotMark, SnapshotPointer, WalBatch};
 
-/// What a log is and holds before its first batch.
+/// A log's owner and state before its first batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
-    /// Whose log it is.
+    /// The log's member.
     pub(super) member: Option<MemberId>,
-    /// What the member may not forget; none before it was ever started.
+    /// The hard state; `None` before the member's first start.
     pub(super) hard_state: Option<HardState>,
     /// The snapshot that the state is loaded from.
     pub(super) snapshot: SnapshotPointer,
@@ -60,7 +60,7 @@ pub(super) fn encode(batches: &[WalBatch]) -> Vec<u8> {
     w.finish()
 }
 
-/// Reads what [`encode`] wrote.
+/// Decodes the output of [`encode`].
 pub(super) fn decode(bytes: &[u8]) -> Result<Vec<WalBatch>, Damage> {
     let r = &mut Reader::new(bytes);
     let batches = r.list(|r| {

@@ -1,4 +1,4 @@
-//! What was written is read again, and what is damaged, mixed up or of another version is refused.
+//! A log reads back as written, and refuses damaged, mixed-up or foreign-version data.
 
 use std::fs;
 use std::path::Path;
@@ -101,7 +101,7 @@ fn what_is_no_longer_needed_leaves_the_file_and_what_is_stays() {
         WalBatch { snapshot: Some(SnapshotPointer { mark, membership }), compact_to: Some(990), ..WalBatch::default() };
     write(&mut log, saved);
     assert!(used() < before / 10, "a tenth of it is left");
-    // A new leader replaces what was not committed, before and behind where the log begins now.
+    // A new leader replaces the uncommitted entries, before and behind where the log begins now.
     let state = HardState { term: 2, vote: 0, commit: 992 };
     let later = |index| LogEntry { term: 2, ..entry(index, "of another leader") };
     let expected = write(&mut log, WalBatch { hard_state: Some(state), ..batch(vec![later(995), later(996)]) });
@@ -232,8 +232,8 @@ fn what_is_on_disk_tells_nothing_and_a_changed_entry_is_noticed() {
     assert!(cause.contains("record 2 cannot be opened: it is damaged"), "{cause}");
 }
 
-/// Which bytes of a log say something: of its beginning the layout and the number, of each record its length and what is sealed. Marks and the
-/// zeros that fill sectors up are not among them.
+/// The meaningful bytes of a log: its format and number, and each record's length and ciphertext. Marks and the zeros that fill sectors up are
+/// not among them.
 fn meaningful(log: &[u8]) -> Vec<bool> {
     const BODY: usize = frame::SECTOR - 1;
     let mut says = vec![false; log.len()];
@@ -265,7 +265,7 @@ fn every_flipped_bit_that_says_something_is_noticed_and_no_other_changes_anythin
     let expected = read().unwrap().unwrap().log;
     assert_eq!(expected.entries.len(), 39);
     let mut log = disk.bytes(&path);
-    // Of the zeros behind the records one sector is enough.
+    // One sector of the zeros after the records is enough.
     log.truncate(log.iter().rposition(|byte| *byte != 0).unwrap() + 1 + frame::SECTOR);
     for (byte, says) in meaningful(&log).into_iter().enumerate() {
         for bit in 0..8 {

@@ -92,7 +92,7 @@ fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
         }
         let whole = there == (1 << sectors) - 1;
         assert_eq!(case.entries(&log), if whole { 2 } else { 1 }, "sectors {there:b} are there");
-        // What comes next takes its place.
+        // The next record takes its place.
         let mut log = open(&case.directory, Some(ID)).unwrap().log;
         log.commit(case.directory.sealer(), &[batch(2, 10), batch(3, 10)]).unwrap();
         drop(log);
