@@ -1,4 +1,4 @@
-//! From what a controller or the scheduler wants to a request of the API server.
+//! Turns an action of a controller or the scheduler into an API request.
 
 use coracle_api::registry::Registry;
 use coracle_api::{Method, ObjectKey, Request, UserInfo};

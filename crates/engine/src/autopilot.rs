@@ -1,9 +1,8 @@
-//! Who votes: what the leader does so that the group becomes what the list of members asks for, and survives what it can.
+//! The leader's policy for voters. It makes the Raft group match the member list and keeps it fault tolerant.
 //!
-//! Pure, and asked again and again; it wants one step at a time. The second member stays a learner, because two voters are worse
-//! than one: either of them stops both. When the third has caught up both become voters at once. Further members are spares. A
-//! voter that has been silent for long gives its place to a spare, and never is there a step that leaves fewer voters awake than a
-//! majority.
+//! The policy is pure and returns one step at a time. The second member stays a learner, because the loss of either of two voters
+//! stops both. When the third has caught up, both become voters together. Further members are spares, which replace voters after a
+//! long silence. Every step leaves a live majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,9 +14,9 @@ use crate::members::{MemberRecord, Wants};
 
 /// How many entries a learner may be behind and count as caught up.
 const LAG_MAX: u64 = 64;
-/// How often the group is looked at.
+/// The interval between checks of the group.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How many voters there are where nobody asks for more.
+/// The default number of voters.
 const VOTERS: usize = 3;
 
 /// How patient the leader is.
@@ -35,15 +34,15 @@ impl Default for AutopilotOptions {
     }
 }
 
-/// What the leader is to do.
+/// The leader's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Change(MembershipChange),
-    /// This member goes, and hands over first.
+    /// This member is leaving, and transfers its leadership first.
     TransferLead(MemberId),
 }
 
-/// What a leader remembers of its peers; a new one begins anew.
+/// A leader's observations of its peers. A new leader starts without any.
 #[derive(Debug, Default)]
 pub(crate) struct Autopilot {
     /// Since when a member is silent, or caught up.
@@ -52,7 +51,7 @@ pub(crate) struct Autopilot {
 }
 
 impl Autopilot {
-    /// Looks at the group; says what to do next, if anything.
+    /// Checks the group and returns the next step, if any.
     pub(crate) fn look(
         &mut self,
         now: Instant,
@@ -143,7 +142,7 @@ impl Group<'_> {
         Some(Step::Change(MembershipChange::one(id, place)))
     }
 
-    /// The voter that is the least behind among those that are awake and stay.
+    /// The most up-to-date live voter that stays in the group.
     fn heir(&self) -> Option<MemberId> {
         let stays = |peer: &&PeerStatus| {
             peer.active
@@ -194,7 +193,7 @@ impl Group<'_> {
         self.is_safe(&voters).then_some(Step::Change(change))
     }
 
-    /// Whether these voters could decide something now.
+    /// Whether these voters have a live majority.
     fn is_safe(&self, voters: &[MemberId]) -> bool {
         let awake = voters.iter().filter(|voter| self.is_awake(**voter)).count();
         awake > voters.len() / 2

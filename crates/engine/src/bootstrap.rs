@@ -1,5 +1,5 @@
-//! The objects that every cluster has from its first moment: namespaces, priority classes, runtime classes, default roles, and
-//! the Service through which pods find the API server.
+//! The initial objects of every cluster: namespaces, priority classes, runtime classes, default roles, and the Service through
+//! which pods find the API server.
 
 mod roles;
 
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 const DNS_ADDRESS: u32 = 10;
 const DNS_PREFIX_MAX: u8 = 27;
 
-/// What has to be done for all of it to be there, in order: what later ones need comes first.
+/// The actions that create the missing objects, in dependency order.
 pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
     let dns = dns(view, options);
     let missing = wanted(options).into_iter().chain([dns]).filter(|(key, _)| view.object(key).is_none());

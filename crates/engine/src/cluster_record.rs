@@ -1,4 +1,4 @@
-//! What a cluster knows of itself: one object of a resource of Coracle's own, in the same store as everything else.
+//! The cluster's record of itself: one object of a resource of Coracle's own, in the same store as everything else.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ const NAME: &str = "cluster";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterRecord {
-    /// Tells lives of the cluster apart: empty in the first, and another random text after each time that it was restored or recovered.
+    /// Distinguishes the cluster's lives. It is empty at first, and a new random text after each restore or recovery.
     pub incarnation: String,
-    /// The least level of its members when that was last looked at: what all of them understand. It never falls.
+    /// The lowest level of all members at the last check. It never falls.
     pub feature_level: u32,
     /// The level of each member's program, as the member says.
     pub levels: BTreeMap<MemberId, u32>,
@@ -31,14 +31,14 @@ impl ClusterRecord {
         view.object(&key()).and_then(|object| Self::read(object)).unwrap_or_default()
     }
 
-    /// Puts the record into the state, whatever is there.
+    /// Writes the record unconditionally.
     pub(crate) fn replace(&self) -> Transaction {
         let body = json!({"metadata": {"name": NAME}, "spec": self});
         let put = Write::Put { key: key(), body: canonical_json(&body).into(), attributes: Attributes::new() };
         Transaction { writes: vec![put], ..Transaction::default() }
     }
 
-    /// The same, if nobody else has changed the record since this view.
+    /// Writes the record unless it has changed since this view.
     pub(crate) fn update(&self, view: &View) -> Transaction {
         let precondition = match view.object(&key()) {
             Some(before) => Precondition::At(key(), before.revision()),

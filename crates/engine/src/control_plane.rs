@@ -25,11 +25,11 @@ use crate::{Input, Output, PeerMessage, Settled};
 
 use propose::{Batch, Queue};
 
-/// What sets the number of a start apart from all else that is drawn from its seed.
+/// The salt that separates the boot number from other draws of the same seed.
 const BOOT: u64 = 0xb007;
 /// The read by which a member learns that its view has everything that was acknowledged before it was started.
 const OWN_READ: raft::ReadId = raft::ReadId(u64::MAX);
-/// How long a learner hears of nobody before it asks whether it still belongs to the group, and how often it asks.
+/// How long a learner hears no peer before it asks whether it is still in the group. It repeats the question at this interval.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How large the log behind the last snapshot becomes: a start reads no more than that, and a snapshot is not made for little.
 pub const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
@@ -49,9 +49,9 @@ pub struct ControlPlaneOptions {
     pub seed: u64,
     /// How patient the leader is with its peers.
     pub autopilot: AutopilotOptions,
-    /// A snapshot is made when the log behind the last one is so many bytes large: [`SNAPSHOT_AFTER_BYTES`] but in tests.
+    /// The log bytes after which the member takes a snapshot: [`SNAPSHOT_AFTER_BYTES`], except in tests.
     pub snapshot_after: usize,
-    /// What this member's program knows: [`crate::FEATURE_LEVEL`] but in tests.
+    /// This program's feature level: [`crate::FEATURE_LEVEL`], except in tests.
     pub feature_level: u32,
 }
 
@@ -60,7 +60,7 @@ pub fn default_controllers(options: &ServerOptions, rng: &mut Rng) -> Vec<Box<dy
     coracle_controllers::all(&options.ca_certificate, rng)
 }
 
-/// What a member had before it was started again.
+/// A member's state from before its restart.
 #[derive(Debug)]
 pub struct Restored {
     /// The state of the last snapshot.
@@ -83,7 +83,7 @@ pub struct ControlPlane {
     /// The term of the lead, from the election on; `leader` is there once the term's first entry is applied.
     leading: Option<u64>,
     next_action: u64,
-    /// What waits to be proposed here, or to be forwarded.
+    /// The transactions that wait to be proposed or forwarded.
     pending: Queue,
     batches: BTreeMap<raft::ProposalId, Batch>,
     next_batch: u64,
@@ -97,7 +97,7 @@ pub struct ControlPlane {
     asking: bool,
     /// When another member was last heard of, or asked whether this one still belongs to the group.
     heard: Instant,
-    /// Whether this member was in the group when that was last looked at.
+    /// Whether this member was in the group at the last check.
     belonged: bool,
     /// The state that another member sent, while the step that installs it is made.
     coming: Option<Box<Store>>,
@@ -113,7 +113,7 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// A new member, or one that had something before.
+    /// A new or restored member.
     pub fn new(now: Now, options: ControlPlaneOptions, restored: Option<Restored>) -> Self {
         let mut rng = Rng::seeded(options.seed);
         let (store, log) = match restored {
@@ -162,7 +162,7 @@ impl ControlPlane {
         }
     }
 
-    /// The state, as everybody reads it.
+    /// The current state for readers.
     pub fn view(&self) -> &View {
         &self.view
     }
@@ -182,17 +182,17 @@ impl ControlPlane {
         self.leading
     }
 
-    /// Whether the view has everything that was acknowledged before this member was started: before that nobody may see it.
+    /// Whether the view has every write acknowledged before this member started. The driver must not publish it earlier.
     pub fn is_current(&self) -> bool {
         self.current
     }
 
-    /// Who leads, as far as this member knows.
+    /// The leader, as far as this member knows.
     pub fn leader(&self) -> Option<raft::MemberId> {
         self.raft.leader()
     }
 
-    /// Who is in the group, as far as this member has applied.
+    /// The Raft group, as of the last applied entry.
     pub fn membership(&self) -> &raft::Membership {
         self.raft.membership()
     }
@@ -206,7 +206,7 @@ impl ControlPlane {
     pub fn next_wakeup(&self) -> Option<Instant> {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
         let look = (self.leader.is_some() && self.has_list()).then_some(self.next_look);
-        // What waits for the disk is told so when the disk does not answer, even where consensus needs no time.
+        // A hanging disk must fail the waiting transactions, even when Raft needs no timer.
         let hangs = if self.pending.is_empty() { None } else { self.raft.hangs_from() };
         [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs].into_iter().flatten().min()
     }
@@ -296,7 +296,7 @@ impl ControlPlane {
             }
             PeerMessage::Declined { boot, numbers } => self.forwards.declined(boot, numbers),
             PeerMessage::Heartbeat { nodes } => {
-                // Only to who leads: a message that went astray is not passed on for ever.
+                // Only a leader takes it, so a stray message does not circulate for ever.
                 if self.leader.is_some() {
                     self.heartbeats(now, nodes, out);
                 }
@@ -359,7 +359,7 @@ impl ControlPlane {
         }
     }
 
-    /// Another member leads, or nobody: what waits here can be tried again elsewhere, and the lead's own machinery is lost.
+    /// Steps down. Waiting transactions can be retried elsewhere, and the leader's state is dropped.
     fn follow(&mut self, out: &mut Vec<Output>) {
         self.leading = None;
         self.autopilot = Autopilot::default();
@@ -383,7 +383,7 @@ impl ControlPlane {
         self.belongs(membership, out);
     }
 
-    /// Who is in the group has changed, perhaps without this member.
+    /// Handles a change of the group, which may exclude this member.
     fn belongs(&mut self, membership: raft::Membership, out: &mut Vec<Output>) {
         let belongs = membership.place(self.options.raft.id) != raft::Place::Outside;
         out.push(Output::Membership(membership));
@@ -433,7 +433,7 @@ impl ControlPlane {
         self.current = true;
     }
 
-    /// Tells the leader what changed since a view.
+    /// Passes the changes since a view to the leader.
     fn observe(&mut self, before: &View) {
         let Some(leader) = &mut self.leader else { return };
         let before = before.revision();
@@ -456,8 +456,8 @@ impl ControlPlane {
         self.view.last_change(&MEMBERS) > Revision(0)
     }
 
-    /// Asks the voters, when nobody is heard of, whether this member still belongs to the group. Who has a vote stands for election and
-    /// learns it so; a learner that was removed while it was away would never be spoken to again.
+    /// After a silence, asks the voters whether this member is still in the group. A voter learns that by standing for election. A
+    /// learner that was removed while away would never get another message.
     fn ask_around(&mut self, now: Now, out: &mut Vec<Output>) {
         if now.mono.saturating_since(self.heard) < SILENCE_MAX
             || self.membership().place(self.options.raft.id) != raft::Place::Learner
@@ -471,7 +471,7 @@ impl ControlPlane {
         }
     }
 
-    /// Brings the group to what the list of members asks for, a step at a time.
+    /// Makes the Raft group match the member list, one step at a time.
     fn look(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.leader.is_none() || now.mono < self.next_look || !self.has_list() {
             return;
@@ -495,7 +495,7 @@ impl ControlPlane {
     }
 
     fn snapshot(&mut self, out: &mut Vec<Output>) {
-        // A log that was large at the start is not applied yet: what is saved then is the snapshot that it came with.
+        // A large log may be unapplied right after a start. Saving now would only repeat the last snapshot.
         let nothing_new = self.applied.0 <= self.saved;
         let due = self.log_bytes >= self.options.snapshot_after || self.snapshot_wanted;
         if !due || self.snapshotting || nothing_new {

@@ -1,7 +1,8 @@
-//! The level of what a cluster's members understand: new commands, settlements and encodings are used only once all of them do.
+//! The feature level: a cluster uses new commands, settlements and encodings only once all members understand them.
 //!
-//! Every member says in the cluster's record what its program knows. The leader raises the cluster's level to the least of these, one
-//! record at a time, and never lowers it. A program that knows less than the cluster uses must not go on: it would misread the log.
+//! Every member writes its program's level into the cluster's record. The leader raises the cluster's level to the least of these,
+//! one record at a time, and never lowers it. A program that knows less than the cluster uses must not go on: it would misread the
+//! log.
 
 use std::time::Duration;
 
@@ -13,25 +14,25 @@ use crate::control_plane::ControlPlane;
 use crate::members::{MemberRecord, Wants};
 use crate::{Input, Output, ProposalId};
 
-/// What this program knows. It rises with every version that writes what the one before cannot read.
+/// This program's level. It rises with every version that writes data which its predecessor cannot read.
 pub const FEATURE_LEVEL: u32 = 1;
 /// How often a member says its level until the record has it, and the leader looks at the others'.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The proposal of a member itself: nobody waits for it.
+/// The id of a member's own proposals, which no client waits for.
 pub(crate) const OWN_PROPOSAL: ProposalId = ProposalId(u64::MAX);
 
-/// What a member has seen of the cluster's level.
+/// A member's knowledge of the cluster's level.
 #[derive(Debug, Default)]
 pub(crate) struct Levels {
-    /// The level that everybody understands.
+    /// The level that every member understands.
     level: u32,
-    /// The revision of the record that was looked at.
+    /// The revision of the record at the last check.
     seen: Option<Revision>,
     next_look: coracle_base::Instant,
 }
 
 impl ControlPlane {
-    /// The level that every member of the cluster understands: what is newer must not be written.
+    /// The level that every member of the cluster understands: members must write nothing newer.
     pub fn feature_level(&self) -> u32 {
         if self.has_list() { self.levels.level } else { self.options.feature_level }
     }
@@ -46,7 +47,7 @@ impl ControlPlane {
                 out.push(Output::Outdated { cluster: self.levels.level, own: self.options.feature_level });
             }
         }
-        // From a view that is late nothing comes: what it proposes has been changed by others, and is refused.
+        // A stale view does no harm: its proposal fails the precondition.
         if now.mono < self.levels.next_look || !self.has_list() {
             return;
         }
@@ -57,7 +58,7 @@ impl ControlPlane {
         }
     }
 
-    /// The record as it should be, if it is another.
+    /// The desired record, if it differs from the stored one.
     fn wanted_record(&self) -> Option<ClusterRecord> {
         let before = ClusterRecord::of(self.view());
         let mut record = before.clone();
@@ -78,7 +79,7 @@ impl ControlPlane {
         (record != before).then_some(record)
     }
 
-    /// Nobody waits for what a member proposed of its own accord.
+    /// Drops the outcomes of the member's own proposals, which no client waits for.
     pub(crate) fn forget_own(out: &mut Vec<Output>) {
         out.retain(|output| !matches!(output, Output::Settled(OWN_PROPOSAL, _)));
     }

@@ -1,7 +1,7 @@
-//! Transactions that one member prepared and another one leads: where they stand on both sides.
+//! Tracks forwarded transactions, on the forwarding member and on the leader.
 //!
-//! Nothing is sent twice. What was in the log, or may have been, is settled by this member's own log alone; what never was can be
-//! tried again; what cannot be told is said to be unknown.
+//! A member sends no transaction twice. Its own log settles every transaction that may have been appended. A transaction that was
+//! never appended can be retried. Any other outcome is reported as unknown.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::{ProposalId, Settled};
 
 /// How many forwarded transactions are on their way at most.
 pub(crate) const WAITING_MAX: usize = 16_384;
-/// How long the leader's word is waited for: it comes within a round trip or not at all.
+/// How long a member waits for the leader's receipt, which comes within a round trip or never.
 const WORD_WAIT: Duration = Duration::from_secs(10);
-/// Entries whose results are kept for transactions whose place is not known yet: the log may be faster than the leader's word.
+/// Entries whose results are kept for transactions whose place is not known yet: the log may be faster than the leader's receipt.
 const RECENT_MAX: usize = 1024;
-/// How many numbers of one member a leader remembers: what is older than all of these is never taken.
+/// How many numbers of one member a leader remembers: it refuses any number older than these.
 const SEEN_MAX: usize = 16_384;
 
 type Outcome = Result<Applied, Refused>;
@@ -26,11 +26,11 @@ type Outcome = Result<Applied, Refused>;
 /// The transactions that this member forwarded.
 #[derive(Debug)]
 pub(crate) struct Forwards {
-    /// Which start of this member it is: numbers count within it.
+    /// Identifies this start of the member. Transaction numbers are unique within it.
     boot: u64,
     next: u64,
     waiting: BTreeMap<u64, Waiting>,
-    /// How many bytes those have that the leader has said nothing of.
+    /// The bytes of the transactions without a receipt.
     bytes: usize,
     recent: VecDeque<(u64, u64, Vec<Outcome>)>,
     applied: u64,
@@ -75,7 +75,7 @@ impl Forwards {
         self.bytes
     }
 
-    /// Numbers what goes to the leader of a term.
+    /// Numbers the transactions for the leader of a term.
     pub(crate) fn send(
         &mut self,
         now: Instant,
@@ -94,7 +94,7 @@ impl Forwards {
         numbered
     }
 
-    /// The leader said where transactions stand.
+    /// Records the log positions in the leader's receipt.
     pub(crate) fn placed(&mut self, boot: u64, term: u64, index: u64, positions: Vec<(u64, u64)>) {
         if boot != self.boot {
             return;
@@ -138,7 +138,7 @@ impl Forwards {
         for (number, waiting) in &self.waiting {
             let became = match waiting.place {
                 Some((place, position)) if place == index => outcome(waiting.term, position, term, outcomes),
-                // Terms never fall along a log: behind an entry of a later one nothing of an earlier one comes.
+                // Terms never fall along a log, so no entry of an earlier term can follow.
                 Some(_) if waiting.term < term => Settled::NotLeader,
                 // It may stand before this entry or have gone nowhere.
                 None if waiting.term < term => Settled::Unknown,
@@ -174,7 +174,7 @@ impl Forwards {
         }
     }
 
-    /// Gives up waiting for a word that does not come.
+    /// Gives up on overdue receipts.
     pub(crate) fn expire(&mut self, now: Instant) {
         let late = |waiting: &Waiting| waiting.place.is_none() && now.saturating_since(waiting.since) > WORD_WAIT;
         let expired: Vec<u64> =
@@ -184,7 +184,7 @@ impl Forwards {
         }
     }
 
-    /// What was settled since this was asked.
+    /// The outcomes since the last call.
     pub(crate) fn take_settled(&mut self) -> Vec<(ProposalId, Settled)> {
         std::mem::take(&mut self.settled)
     }
@@ -197,7 +197,7 @@ impl Forwards {
     }
 }
 
-/// What became of a transaction whose place was reached: another term there means another entry.
+/// The outcome of a transaction whose index was applied: another term there means another entry.
 fn outcome(term: u64, position: usize, applied: u64, outcomes: &[Outcome]) -> Settled {
     if term != applied {
         return Settled::NotLeader;
@@ -205,7 +205,7 @@ fn outcome(term: u64, position: usize, applied: u64, outcomes: &[Outcome]) -> Se
     outcomes.get(position).map_or(Settled::Unknown, |outcome| Settled::Applied(outcome.clone()))
 }
 
-/// What a leader has taken of each member in its term, so that nothing is taken twice however often it arrives.
+/// The numbers that a leader has accepted from each member in its term, so that it ignores duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct Accepted {
     term: u64,
@@ -218,8 +218,8 @@ impl Accepted {
         *self = Self { term, seen: BTreeMap::new() };
     }
 
-    /// Whether a number arrives for the first time. What is for another term than the last in which this member led, and what is
-    /// older than everything remembered, may have been taken before.
+    /// Whether a number arrives for the first time. A number for another term, or one older than all remembered ones, counts as
+    /// a possible duplicate.
     pub(crate) fn is_new(&mut self, term: u64, from: MemberId, boot: u64, number: u64) -> bool {
         if term != self.term {
             return false;

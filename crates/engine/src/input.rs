@@ -1,4 +1,4 @@
-//! What a control plane is told.
+//! The inputs of a control plane.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::{ActionId, PeerMessage};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// How far the two clocks may drift apart between two steps before the driver says [`Input::ClockJumped`]: more than a clock is
-/// slewed, less than any grace.
+/// How far the two clocks may drift apart between two steps before the driver says [`Input::ClockJumped`]. This exceeds clock
+/// slewing, and no grace period is shorter.
 pub const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the clocks drifted apart between two readings.
@@ -24,9 +24,8 @@ pub fn clock_jumped(before: Now, now: Now) -> bool {
     now.wall.saturating_since(expected).max(expected.saturating_since(now.wall)) > CLOCK_DRIFT_MAX
 }
 
-/// Whether a request must see everything that was acknowledged before it ([`Input::Read`]): all but reads that say how old a state
-/// they are content with, by a `resourceVersion`, and those of no state at all: whether the process is alive, and what it is.
-/// A member that is alone is always up to date.
+/// Whether a request must see every earlier acknowledged write ([`Input::Read`]). The exceptions are reads with a
+/// `resourceVersion`, and stateless requests for liveness and version. A member that is alone is always up to date.
 pub fn needs_read(request: &Request) -> bool {
     if matches!(request.path.as_str(), "/livez" | "/healthz" | "/version") {
         return false;
@@ -36,13 +35,12 @@ pub fn needs_read(request: &Request) -> bool {
     !reads || version.is_empty()
 }
 
-/// Whether a request that [`needs_read`] may be run from any view first. When that comes to one transaction, the transaction has
-/// everything that it rests on among its preconditions, which hold at its place in the log or refuse it; what it is refused for is
-/// seen in a view that has that place. So a write costs no round of its own before it. Whatever else such a run comes to is dropped,
-/// and the request run again once it may read: only a transaction proves what it was made from.
+/// Whether a request that [`needs_read`] may first run on any view. If it yields one transaction, the preconditions check its
+/// assumptions at its position in the log. So a write needs no read round of its own. After a refusal, the request runs on a view
+/// that includes that position. The driver drops any other result and runs the request again after the read.
 ///
-/// What a transaction does not name among its preconditions (roles, limits, the schema of a custom kind) may be as old as the
-/// view, as it is in a kube-apiserver, which has these from its watches.
+/// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as the view. kube-apiserver has the
+/// same lag from its watches.
 pub fn may_prove_itself(request: &Request) -> bool {
     use coracle_api::Method;
     matches!(request.method, Method::Post | Method::Put | Method::Patch | Method::Delete)
@@ -56,15 +54,15 @@ pub enum Input {
     Tick,
     /// A message of another member.
     Peer(MemberId, PeerMessage),
-    /// What was sent to a member lately may be lost.
+    /// Recent messages to a member may be lost.
     Unreachable(MemberId),
-    /// A member's process has ended, as far as can be told: the connection to it was lost, and nobody listens where it did.
+    /// A member's process appears to have ended: its connection broke, and its port is closed.
     Gone(MemberId),
     /// The state that another member sent with [`crate::Output::SendSnapshot`] is here, complete, durable and read.
     SnapshotReceived {
-        /// Who sent it.
+        /// The sender.
         from: MemberId,
-        /// What stands for it.
+        /// The Raft message that describes the snapshot.
         message: Message,
         /// The state.
         store: Box<Store>,
@@ -76,7 +74,7 @@ pub enum Input {
     Read(ReadId),
     /// This member, whether it leads or not, asks that another one leads.
     TransferLead(MemberId),
-    /// This member is about to stop: if it leads and another one can, that one is to lead.
+    /// This member is about to stop. If it leads, it transfers the leadership where possible.
     HandOver,
     /// Everything up to this batch is durable.
     Persisted(PersistId),

@@ -1,12 +1,12 @@
 //! The rows of guests' key-value store: an object each, of a resource of Coracle's own, in the same store as everything else.
 //!
-//! So they are replicated, forwarded and kept in snapshots without anything that is for them alone. Nobody serves them; guests reach
-//! them through the node's port, and this module says what a call comes to in a view. Each ServiceAccount has buckets of its own: a
-//! row's namespace is the account's, its name `<account>/<bucket>/<key>`. What the rows of a namespace need to go with it, the leader
-//! does ([`ControlPlane`]): no request could.
+//! So replication, forwarding and snapshots need no special code for them. The API does not serve them. Guests call through the node,
+//! and this module computes a call's effect on a view. Each ServiceAccount has its own buckets: a row has the account's namespace and
+//! the name `<account>/<bucket>/<key>`. The leader ([`ControlPlane`]) removes the rows of a deleted namespace, because no request
+//! could.
 //!
-//! The bounds hold where a write is prepared. What other members have under way at that moment is not seen, so an account may go over
-//! them by what each of those lets it write at once.
+//! A member checks the bounds when it prepares a write. It cannot see other members' writes in flight, so an account may exceed the
+//! bounds by those.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub const KEY_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 /// The most keys of a ServiceAccount, in all of its buckets.
 pub const ACCOUNT_KEYS_MAX: usize = 4096;
-/// The most bytes that the rows of a ServiceAccount take as they are stored: a value takes four thirds of its length, and a row about
+/// The most bytes that the rows of a ServiceAccount take as they are stored. A value takes four thirds of its length, and a row about
 /// 40 bytes and its name.
 pub const ACCOUNT_BYTES_MAX: usize = 8 << 20;
 /// The most keys of one call, and the most bytes of values that it writes.
@@ -66,18 +66,18 @@ pub struct Rows {
     pub bytes: usize,
 }
 
-/// What a call comes to in a view.
+/// The effect of a call on a view.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prepared {
     /// The answer, if the view is new enough.
     Answer(KeyValueAnswer),
-    /// This is to be written, and then the answer is that.
+    /// A write, and the answer to give after it.
     Write {
-        /// What to write. Where it says that something moved on, the call is to be prepared again.
+        /// The write. After a conflict, the caller prepares the call again.
         transaction: Transaction,
         /// The answer then.
         answer: KeyValueAnswer,
-        /// What the account's rows take more, once it is written.
+        /// The growth of the account's rows by this write.
         growth: Rows,
     },
 }
@@ -115,11 +115,11 @@ impl Bucket {
         ObjectKey::new(KEY_VALUES, &self.namespace, &format!("{}/{}/{key}", self.account, self.name))
     }
 
-    /// What a call comes to. `reserved` is what other writes that are under way add to the account's rows.
+    /// Computes a call's effect. `reserved` is the growth from other writes in flight.
     ///
     /// # Errors
     ///
-    /// The sentence says which bound the call is beyond, or what is wrong with the value that it is about.
+    /// The message names the exceeded bound or the problem with the value.
     pub fn prepare(&self, view: &View, call: &KeyValueCall, reserved: Rows) -> Result<Prepared, KeyValueError> {
         match call {
             KeyValueCall::Open => Ok(Prepared::Answer(KeyValueAnswer::Done)),
@@ -151,7 +151,7 @@ impl Bucket {
         Ok(KeyValueAnswer::Values(values))
     }
 
-    /// A page of the keys, in the order of their hashes: a cursor then stays where it is, whatever is written between two pages.
+    /// A page of keys in hash order, so that writes between two pages do not move the cursor.
     fn keys(&self, view: &View, after: Option<u64>) -> KeyValueAnswer {
         let prefix = format!("{}/{}/", self.account, self.name);
         let rows = below(view, &self.namespace, &prefix).map(|row| &row.key().name[prefix.len()..]);
@@ -166,7 +166,7 @@ impl Bucket {
 
     fn set(&self, view: &View, pairs: &[(String, Bytes)], reserved: Rows) -> Result<Prepared, KeyValueError> {
         check_batch(pairs.len(), pairs.iter().map(|(_, value)| value.len()).sum())?;
-        // Of a key that is there twice the last counts.
+        // The last value of a repeated key wins.
         let pairs: BTreeMap<&str, &Bytes> = pairs.iter().map(|(key, value)| (key.as_str(), value)).collect();
         let mut writes = Vec::with_capacity(pairs.len());
         for (key, value) in pairs {
@@ -218,7 +218,7 @@ impl Bucket {
         Ok(Prepared::Write { transaction, answer, growth })
     }
 
-    /// What these writes add to the account's rows, if that is within its bounds.
+    /// The growth of the account's rows by these writes, if it is within the bounds.
     fn growth(&self, view: &View, writes: &[Write], reserved: Rows) -> Result<Rows, KeyValueError> {
         let mut growth = Rows::default();
         for write in writes {
@@ -274,17 +274,17 @@ fn other(why: String) -> KeyValueError {
     KeyValueError::Other(why)
 }
 
-/// FNV-1a: spreads keys; that somebody finds two alike makes a page longer and nothing else.
+/// FNV-1a. A deliberate collision only makes a page longer.
 fn hash(key: &str) -> u64 {
     key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// What the leader knows of rows whose namespace is deleted.
+/// The leader's progress in removing the rows of deleted namespaces.
 #[derive(Debug, Default)]
 pub(crate) struct Removal {
-    /// The last changes of namespaces and of rows that were looked at.
+    /// The revisions of namespaces and rows at the last check.
     seen: Option<[Revision; 2]>,
-    /// There are such rows: when they are looked at again if nothing changes.
+    /// The time of the next check, while such rows remain.
     again: Option<Instant>,
 }
 
@@ -302,7 +302,7 @@ impl ControlPlane {
             return;
         }
         let seen = Some([&NAMESPACES, &KEY_VALUES].map(|resource| self.view().last_change(resource)));
-        // While no namespace is deleted that has rows, those that are written are of no interest.
+        // Changes of rows matter only while a deleted namespace has rows.
         let changed = match self.removal.again {
             None => self.removal.seen.map(|seen| seen[0]) != seen.map(|seen| seen[0]),
             Some(again) => self.removal.seen != seen || again <= now.mono,
@@ -320,7 +320,7 @@ impl ControlPlane {
     }
 }
 
-/// Whether there are rows in namespaces that are deleted, and what removes some of them.
+/// Whether deleted namespaces have rows, and a transaction that removes some.
 fn removal(view: &View) -> (bool, Option<Transaction>) {
     let deleted = view.list(&NAMESPACES, None).filter(|namespace| namespace.metadata().deletion_timestamp.is_some());
     let mut waiting = false;

@@ -1,6 +1,6 @@
-//! What a leader does beside replicating: controllers and the scheduler run, and what they want goes through the API server.
+//! A leader's work besides replication: it runs the controllers and the scheduler, and sends their actions to the API server.
 //!
-//! All of it is lost with the lead, which is defined: a new leader resyncs from its view.
+//! This state ends with the leadership. A new leader resyncs from its view.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,35 +23,36 @@ use crate::bootstrap;
 /// How many keys are reconciled in one step, and how many pods are placed: a step stays under a millisecond.
 const RECONCILES_PER_STEP: usize = 8;
 const DECISIONS_PER_STEP: usize = 16;
-/// Who places pods, as its Events say.
+/// The scheduler's name in its Events.
 const SCHEDULER: &str = "default-scheduler";
-/// The name under which the control plane itself creates what every cluster has.
+/// The name under which the control plane itself creates the bootstrap objects.
 const SERVER: &str = "system:apiserver";
-/// The field managers of what controllers write, and of what the scheduler does, as Kubernetes names them.
+/// The field managers of the controllers and the scheduler, as Kubernetes names them.
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER_MANAGER: &str = "kube-scheduler";
 const SERVER_MANAGER: &str = "kube-apiserver";
 /// The one controller whose writes have its own name.
 const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 
-/// How many requests of the leader are on their way at most: what is decided beyond waits for the next step.
+/// The most requests that the leader has in flight. Further decisions wait for a later step.
 const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
 
-/// How long an answer is waited for. A driver ends every request sooner (a proposal within 30 s, and five runs at most), so an answer that
-/// is not there by then never comes: what prepared the request has ended without a word.
+/// How long the leader waits for an answer. A driver ends every request sooner: five runs at most, each with a 30 s proposal. After this
+/// time, the request's task must have died.
 const ANSWER_MAX: Duration = Duration::from_mins(3);
 
-/// Whose actions a flight carries out.
+/// The source of a flight's actions.
 #[derive(Debug)]
 enum Origin {
     Controller(WorkId),
     /// With the Events that follow once the decision is carried out, each with the state of the pod that it is about.
     Scheduler(ObjectKey, Vec<(SchedulerEvent, Revision)>),
-    /// Nobody waits for it.
+    /// No component waits for the result.
     Nobody,
 }
 
-/// Actions of one origin on their way: a run of the same verb on the same resource goes out together, the next run when it is settled.
+/// The actions of one origin in flight. Consecutive actions with the same verb and resource go out together, after the previous run
+/// has settled.
 #[derive(Debug)]
 struct Flight {
     origin: Origin,
@@ -59,11 +60,11 @@ struct Flight {
     rest: VecDeque<(usize, Action)>,
     waiting: usize,
     results: Vec<Result<(), Status>>,
-    /// When it was decided: its Events carry this time, so that they stand before what follows from its other actions.
+    /// The time of the decision. Its Events carry this time, so they sort before the effects of its other actions.
     begun: Now,
 }
 
-/// What an answer belongs to.
+/// The purpose of an awaited answer.
 #[derive(Debug)]
 enum Awaited {
     Action {
@@ -82,7 +83,7 @@ pub(crate) struct Leader {
     scheduler: Scheduler,
     recorder: EventRecorder,
     series: SeriesRecorder,
-    /// Who reports the scheduler's Events: it, and on which member.
+    /// The reporting instance of the scheduler's Events: the scheduler and its member.
     instance: String,
     rng: Rng,
     registry: Registry,
@@ -98,7 +99,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// A leader that has just come to lead: it looks at everything once. `first_action` keeps ids apart from an earlier lead's.
+    /// A new leader, which checks every object once. `first_action` keeps ids apart from an earlier lead's.
     pub(crate) fn new(
         manager: Manager,
         view: &View,
@@ -146,13 +147,13 @@ impl Leader {
         self.manager.heartbeat(node, now);
     }
 
-    /// The clocks drifted apart: everything is looked at anew, so that deadlines are computed from what is stored.
+    /// Resyncs after a clock jump, so that controllers recompute deadlines from the stored objects.
     pub(crate) fn clock_jumped(&mut self, view: &View, now: Now) {
         self.manager.clock_jumped(view, now);
         self.more = true;
     }
 
-    /// A request came to its end.
+    /// Takes the answer to a request.
     pub(crate) fn answered(&mut self, id: ActionId, response: &Response, now: Now) {
         match self.awaited.remove(&id).map(|(_, awaited)| awaited) {
             Some(Awaited::Action { flight, index }) => {

@@ -1,9 +1,8 @@
-//! The list of members: who belongs to the cluster, where it is reached, and what it is to be.
+//! The member list, with each member's addresses and desired role.
 //!
-//! It is an object each, of a resource of Coracle's own, in the same store as everything else: so it is replicated, forwarded, kept
-//! in snapshots, compared between replicas and watched without anything that is for it alone. Consensus knows ids only; the leader
-//! brings its group to what this list asks for ([`crate::Autopilot`]). A removed member stays in the list, so that its id is never
-//! given to another and what it still says is recognized.
+//! Each member is a stored object of Coracle's own resource. So replication, forwarding, snapshots, digests and watches need no
+//! special code for it. Raft knows only ids, and the leader makes its group match this list ([`crate::Autopilot`]). A removed
+//! member stays in the list, so peers recognize it and never reuse its id.
 
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
 use coracle_raft::MemberId;
@@ -16,17 +15,17 @@ pub const MEMBERS: GroupResource = GroupResource::builtin("coracle.dev", "member
 /// How many members the list has at most, removed ones among them.
 pub const MEMBERS_MAX: usize = 1000;
 
-/// What a member is to be.
+/// A member's desired role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wants {
     /// A voter where the cluster needs one.
     #[default]
     Auto,
-    /// A voter, whatever the cluster needs.
+    /// A voter, even if the cluster has enough.
     Voter,
     /// It runs pods and serves requests, and has no vote.
     Worker,
-    /// It is gone for good.
+    /// The member is removed permanently.
     Removed,
 }
 
@@ -39,9 +38,9 @@ pub struct MemberRecord {
     pub name: String,
     /// Where it may be reached: hints, the newest first.
     pub addresses: Vec<String>,
-    /// What it is to be.
+    /// The desired role.
     pub wants: Wants,
-    /// Its public key as its certificate has it, in whatever form the driver compares.
+    /// Its public key as its certificate has it, in the form that the driver compares.
     pub identity: String,
 }
 
@@ -63,7 +62,7 @@ impl MemberRecord {
         Self::read(view.object(&key(id))?)
     }
 
-    /// The id of a member that is to be added. With [`Self::create`] two that choose the same do not both succeed.
+    /// The id for a new member. If two callers choose the same id, only one [`Self::create`] succeeds.
     pub fn next_id(view: &View) -> MemberId {
         let last = Self::all(view).last().map_or(0, |record| record.id.0);
         MemberId(last + 1)
@@ -75,14 +74,14 @@ impl MemberRecord {
         (!full).then(|| self.write(Precondition::Absent(key(self.id))))
     }
 
-    /// Changes the member from what the view has; none when it is not in the list or was removed.
+    /// Updates the member, conditional on the view. `None` if the member is unlisted or removed.
     pub fn update(&self, view: &View) -> Option<Transaction> {
         let before = view.object(&key(self.id))?;
         let removed = Self::read(before).is_none_or(|record| record.wants == Wants::Removed);
         (!removed).then(|| self.write(Precondition::At(key(self.id), before.revision())))
     }
 
-    /// Puts the member into the list, whatever the list has of it: for a cluster that is founded anew, where nobody else writes.
+    /// Writes the member unconditionally, for a recovered cluster without other writers.
     pub(crate) fn replace(&self) -> Transaction {
         Transaction { preconditions: Vec::new(), ..self.write(Precondition::Absent(key(self.id))) }
     }

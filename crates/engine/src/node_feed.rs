@@ -1,8 +1,8 @@
-//! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps and Secrets that these name,
-//! and all Services and RuntimeClasses.
+//! The objects that a node's agent needs: its Node, its pods, the ConfigMaps and Secrets that these name, and all
+//! Services and RuntimeClasses.
 //!
-//! A feed serves every node of a process at once. It reads only views, so it lives as well beside a leader as beside a follower;
-//! for a node on another machine the same is a handful of watches.
+//! A feed serves every node of a process at once. It reads only views, so it works on leaders and followers alike. A remote node
+//! would need a handful of watches instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use serde_json::Value;
 
 const NODE_NAME: &str = "spec.nodeName";
 
-/// What names others in a container.
+/// The fields of a container that reference other objects.
 const IN_CONTAINER: Fields = Fields::Only(&[("env", Fields::All), ("envFrom", Fields::All)]);
 
-/// What of a pod names ConfigMaps and Secrets.
+/// The fields of a pod that reference ConfigMaps and Secrets.
 const NAMES: Fields = Fields::Only(&[(
     "spec",
     Fields::Only(&[
@@ -36,14 +36,14 @@ pub struct NodeFeed {
     nodes: BTreeMap<String, Interests>,
 }
 
-/// What one node's pods name, and how many of them name it.
+/// The objects that one node's pods reference, with reference counts.
 #[derive(Debug, Default)]
 struct Interests {
     counts: BTreeMap<ObjectKey, usize>,
     by_pod: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
 }
 
-/// What a node is told: for whom, and what.
+/// Watch events, each with the name of its node.
 pub(crate) type NodeNews = Vec<(String, WatchEvent)>;
 
 impl NodeFeed {
@@ -76,10 +76,10 @@ impl NodeFeed {
         self.nodes.remove(node);
     }
 
-    /// What has happened since the last call, in the order of revisions within a resource; what a pod names comes before the pod.
+    /// The changes since the last call, in revision order within a resource. Referenced objects come before their pod.
     ///
-    /// When the window no longer reaches back that far every node is told everything anew, deletions excepted: these cannot
-    /// be known, and the agent compares (the second value is true then).
+    /// If the window no longer reaches back that far, every node gets a full listing and the second value is true. The
+    /// agent then finds deletions by comparing.
     pub fn poll(&mut self, view: &View) -> (NodeNews, bool) {
         let mut news = NodeNews::new();
         let Some(position) = self.position.replace(view.revision()) else { return (news, false) };
@@ -146,10 +146,10 @@ impl NodeFeed {
 }
 
 impl Interests {
-    /// Notes what a pod names and returns what nobody on the node named before.
+    /// Notes a pod's references and returns those that are new to the node.
     fn add(&mut self, pod: &Object) -> Vec<ObjectKey> {
         if self.by_pod.contains_key(pod.key()) {
-            return Vec::new(); // what a pod names cannot change
+            return Vec::new(); // a pod's references cannot change
         }
         let named = references(&pod.key().namespace, &pod.fields(NAMES));
         let mut new = Vec::new();

@@ -1,4 +1,4 @@
-//! What a control plane asks of its driver.
+//! The outputs of a control plane, which its driver executes.
 
 use coracle_api::Request;
 use coracle_raft::{MemberId, Membership, Message, PersistId, ReadId, SnapshotMark, WalBatch};
@@ -6,18 +6,18 @@ use coracle_store::{Applied, Refused, View};
 
 use crate::{ActionId, PeerMessage, ProposalId};
 
-/// What became of a proposal.
+/// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settled {
-    /// It was applied, or refused when it was.
+    /// The transaction reached apply, which accepted or refused it.
     Applied(Result<Applied, Refused>),
-    /// Nobody leads, or the lead was lost before the proposal was applied: nothing was done, and nothing will be. It can be tried
-    /// again.
+    /// There is no leader, or the leader changed before the proposal was applied. The proposal will never take effect. It can be
+    /// tried again.
     NotLeader,
     /// Too much waits here already, or this member's disk does not answer: nothing was done, and nothing will be. It can be tried again later,
     /// or at another member.
     Busy,
-    /// Whether it was applied cannot be told: the leader was gone before it said so, or this member was too late.
+    /// The outcome is unknown: the leader died before its receipt, or this member lagged too far.
     Unknown,
 }
 
@@ -29,19 +29,19 @@ pub enum Output {
     Persist(PersistId, WalBatch),
     /// Send this to another member, once everything up to `after` is durable.
     Send {
-        /// To whom.
+        /// The receiver.
         to: MemberId,
-        /// What.
+        /// The message.
         message: PeerMessage,
-        /// What must be durable first.
+        /// The batch that must be durable first.
         after: Option<PersistId>,
     },
     /// Move the state of this snapshot, which was saved last, to another member: there `message` comes with it in
-    /// [`crate::Input::SnapshotReceived`]. Then tell [`crate::Input::SnapshotSent`] here, whatever came of it.
+    /// [`crate::Input::SnapshotReceived`]. Then tell [`crate::Input::SnapshotSent`] here, also after a failure.
     SendSnapshot {
-        /// To whom.
+        /// The receiver.
         to: MemberId,
-        /// What stands for the snapshot.
+        /// The Raft message that describes the snapshot.
         message: Message,
         /// Which one.
         mark: SnapshotMark,
@@ -50,15 +50,15 @@ pub enum Output {
     Installed(SnapshotMark),
     /// This read can be answered from the view: it has everything that was acknowledged before the read was asked for.
     Readable(ReadId),
-    /// It cannot: no leader was heard of in time, or too many wait. The answer is 504.
+    /// The read failed: no leader answered in time, or too many reads wait. The answer is 504.
     Unreadable(ReadId),
-    /// Who leads has changed, as far as this member knows.
+    /// The leader has changed, as far as this member knows.
     Leader(Option<MemberId>),
-    /// Who is in the group has changed.
+    /// The Raft group has changed.
     Membership(Membership),
     /// This member was removed from the cluster: it can stop.
     Removed,
-    /// The cluster uses what this member's program does not know: the member must stop, and be started by a newer program.
+    /// The cluster's feature level exceeds this program's. The member must stop and needs a newer program.
     Outdated {
         /// The cluster's feature level.
         cluster: u32,

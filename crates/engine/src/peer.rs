@@ -1,6 +1,6 @@
-//! What members say to each other, and its encoding: Raft's messages, and what goes to the leader beside them.
+//! The messages between members and their encoding: Raft's messages, and requests to the leader.
 //!
-//! Plain data. A member is known by its connection, so no message says who sent it.
+//! Plain data. A member is known by its connection, so no message names its sender.
 
 use coracle_base::Timestamp;
 use coracle_base::wire::{Damage, Reader, Writer};
@@ -22,7 +22,7 @@ const NODE_NAME_BYTES_MAX: usize = 253;
 pub enum PeerMessage {
     /// Consensus.
     Raft(Message),
-    /// To the leader of `term`, and to nobody else: transactions that another member prepared.
+    /// Only for the leader of `term`: transactions that another member prepared.
     Forward {
         /// The term whose leader is meant. In any other nothing is done.
         term: u64,
@@ -54,7 +54,7 @@ pub enum PeerMessage {
         /// The nodes' names.
         nodes: Vec<String>,
     },
-    /// To the leader: another member is to lead.
+    /// To the leader: transfer the leadership to this member.
     TransferLead(MemberId),
     /// The receiver was removed from the cluster, and may not have heard of it.
     Removed,
@@ -106,7 +106,7 @@ impl PeerMessage {
         w.finish()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
     ///

@@ -1,16 +1,15 @@
-//! A cluster that begins again with one member: from a backup, or from what a survivor has when the majority is lost for good.
+//! A cluster that begins again with one member: from a backup, or from a survivor's data when the majority is lost for good.
 
 use coracle_store::{Entry, Store};
 
 use crate::cluster_record::ClusterRecord;
 use crate::members::{MemberRecord, Wants};
 
-/// How far the revision jumps: more than a cluster can have made between a backup and its loss, so that no client sees time go back.
+/// How far the revision jumps. No cluster writes this much between a backup and its loss, so no client sees time go back.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
 
-/// Makes a state that of a one-member cluster: `survivor` is the one that is left, every other member of the list is removed, the
-/// cluster has another incarnation, and everything up to here counts as compacted, so that clients list again. A list that is empty
-/// stays so.
+/// Turns a state into a one-member cluster of `survivor`, and marks every other member as removed. The cluster gets a new
+/// incarnation. All earlier revisions count as compacted, so clients list again. A list that is empty stays so.
 pub fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
     let view = store.view();
     let records = MemberRecord::all(&view);

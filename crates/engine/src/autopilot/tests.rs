@@ -45,7 +45,7 @@ impl Setting {
         self.status.peers.iter_mut().find(|peer| peer.id.0 == id).unwrap()
     }
 
-    /// What it wants after some time in which everything stayed as it is.
+    /// The autopilot's step after some time without changes.
     fn after(&mut self, time: Duration) -> String {
         self.look();
         self.now = self.now + time;

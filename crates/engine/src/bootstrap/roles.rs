@@ -1,4 +1,4 @@
-//! Kubernetes' default roles and bindings: created where they are missing, and given back what an update took from them.
+//! Creates Kubernetes' default roles and bindings, and restores the parts that an update removed.
 //!
 //! They are those of the user-facing roles and of the components that Coracle has. A role whose annotation
 //! `rbac.authorization.kubernetes.io/autoupdate` is `false` is left as it is. Source: Kubernetes' bootstrap policy and its
@@ -19,7 +19,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const VERSION: &str = "rbac.authorization.k8s.io/v1";
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// What has to be done for the default roles and bindings to be there, roles first.
+/// The actions that complete the default roles and bindings, roles first.
 pub(super) fn wanted(view: &View) -> Vec<Action> {
     let mut actions = Vec::new();
     for role in roles() {
@@ -31,7 +31,7 @@ pub(super) fn wanted(view: &View) -> Vec<Action> {
         if let Some(old) = view.object(&key).map(|old| old.value(None)).filter(is_kept)
             && old["roleRef"]["name"] != binding["roleRef"]["name"]
         {
-            // What a binding binds never changes: another takes its place.
+            // A binding's `roleRef` is immutable, so a new binding replaces it.
             let object = binding.clone();
             actions.push(Action::Delete {
                 key: key.clone(),
@@ -53,7 +53,7 @@ fn is_kept(object: &Value) -> bool {
     object["metadata"]["annotations"][AUTOUPDATE] != "false"
 }
 
-/// Creates an object, or updates it by what `complete` finds missing in it.
+/// Creates an object, or updates it with the parts that `complete` adds.
 fn reconcile(view: &View, key: ObjectKey, wanted: Value, complete: fn(&mut Value, &Value)) -> Option<Action> {
     let Some(old) = view.object(&key) else { return Some(Action::Create { key, object: wanted }) };
     let mut object = old.value(None);
@@ -76,7 +76,7 @@ fn reconcile(view: &View, key: ObjectKey, wanted: Value, complete: fn(&mut Value
     Some(Action::Update { key, subresource: None, object })
 }
 
-/// Adds the rules that a role lacks, and the selectors by which it is put together.
+/// Adds the rules and aggregation selectors that a role lacks.
 fn complete_role(role: &mut Value, wanted: &Value) {
     let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(wanted));
     add(role, "rules", missing.iter().map(PolicyRule::to_value).collect());

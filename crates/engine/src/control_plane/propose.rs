@@ -1,4 +1,4 @@
-//! The way of transactions into the log: packed into entries here, or forwarded to whoever leads.
+//! The path of transactions into the log: this member packs them into entries, or forwards them to the leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,18 +11,18 @@ use super::ControlPlane;
 use crate::peer::FORWARDED_MAX;
 use crate::{Output, PeerMessage, ProposalId, Settled};
 
-/// The most bytes of transactions in one entry, and the most entries of this member that are not committed yet:
-/// what comes meanwhile waits and goes out together.
+/// The most bytes of transactions in one entry, and the most uncommitted entries of this member. Later transactions
+/// wait and form the next entry.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
-/// The most proposals that wait, and the most bytes of these and of those on their way to a leader: a second's work of a good disk. More are
-/// told so, and may be made again later.
+/// The most waiting proposals, and the most bytes of waiting and forwarded ones: a second's work for a good disk. Further proposals get
+/// `Busy`.
 const PENDING_MAX: usize = 16_384;
 const PENDING_BYTES_MAX: usize = 64 << 20;
-/// How long a transaction waits for somebody to lead: an election takes no longer.
+/// How long a transaction waits for a leader: an election takes no longer.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-/// Who waits for a transaction.
+/// The source of a transaction, which waits for its outcome.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
     /// This member's driver.
@@ -61,7 +61,7 @@ impl Queue {
         self.waiting.is_empty()
     }
 
-    /// Whether one more would be too much, where so many bytes of others are on their way.
+    /// Whether the queue is full, counting the bytes of forwarded transactions.
     fn is_full(&self, on_their_way: usize) -> bool {
         self.waiting.len() >= PENDING_MAX || self.bytes.saturating_add(on_their_way) >= PENDING_BYTES_MAX
     }
@@ -85,13 +85,13 @@ impl Queue {
 pub(super) struct Batch {
     pub(super) origins: Vec<Origin>,
     pub(super) entry: Entry,
-    /// It is in the log: what becomes of it everybody learns there.
+    /// The batch is in the log, where every member learns its outcome.
     appended: bool,
 }
 
 impl ControlPlane {
     pub(super) fn submit(&mut self, now: Now, id: ProposalId, transaction: Transaction, out: &mut Vec<Output>) {
-        // What a controller wants counts in its own lead only.
+        // A controller's transaction is valid only in its leader's term.
         let stale = transaction.term.is_some() && transaction.term != self.leading;
         if stale {
             out.push(Output::Settled(id, Settled::NotLeader));
@@ -118,7 +118,7 @@ impl ControlPlane {
     ) {
         let mut numbers = Vec::new();
         for (number, transaction) in transactions {
-            // The same again gets no answer: the first that came has one.
+            // A duplicate gets no answer, because the first copy got one.
             if !self.accepted.is_new(term, from, boot, number) {
                 continue;
             }
@@ -132,7 +132,7 @@ impl ControlPlane {
         decline(from, boot, numbers, out);
     }
 
-    /// Brings what waits on its way.
+    /// Proposes or forwards the waiting transactions.
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.pending.is_empty() && self.raft.disk_hangs(now) {
             // Nothing could be answered: the clients can try another member, and their requests hold no memory meanwhile.
@@ -154,7 +154,7 @@ impl ControlPlane {
         }
     }
 
-    /// Puts what waits into one entry: while a batch is being made durable the next one fills.
+    /// Packs the waiting transactions into one entry: while a batch is being made durable the next one fills.
     fn pack(&mut self, now: Now, out: &mut Vec<Output>) {
         while !self.pending.is_empty() && self.batches.len() < BATCHES_IN_FLIGHT_MAX {
             let mut entry = Entry::at(now.wall.max(self.last_time));
@@ -172,7 +172,7 @@ impl ControlPlane {
         }
     }
 
-    /// What waits longest, up to a number and a size; at least one.
+    /// The oldest waiting transactions, up to a count and a size, and at least one.
     fn take_pending(&mut self, most: usize) -> Vec<Pending> {
         let (mut number, mut bytes) = (0, 0);
         self.pending.take_while(|pending| {
@@ -182,7 +182,7 @@ impl ControlPlane {
         })
     }
 
-    /// Sends what waits to the leader, once there is one.
+    /// Sends the waiting transactions to the leader, once there is one.
     fn forward(&mut self, now: Now, out: &mut Vec<Output>) {
         let term = self.raft.term();
         let Some(to) = self.raft.leader().filter(|leader| *leader != self.options.raft.id) else {
@@ -200,7 +200,7 @@ impl ControlPlane {
         }
     }
 
-    /// The lead is lost: what other members forwarded is theirs again, and what waits here waits for the next leader.
+    /// After losing the leadership, returns forwarded transactions to their members. Local ones wait for the next leader.
     pub(super) fn give_back(&mut self, out: &mut Vec<Output>) {
         for pending in std::mem::take(&mut self.pending).waiting {
             if pending.origin.own().is_some() && pending.transaction.term.is_none() {
@@ -211,7 +211,7 @@ impl ControlPlane {
         }
     }
 
-    /// A batch is in the log: members that forwarded something in it are told where it stands.
+    /// Tells the forwarding members the log position of an appended batch.
     pub(super) fn appended(&mut self, id: raft::ProposalId, term: u64, index: u64, out: &mut Vec<Output>) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         batch.appended = true;
@@ -229,7 +229,7 @@ impl ControlPlane {
         }
     }
 
-    /// A batch did not get into the log, or did not stay there, or nobody can tell.
+    /// Settles a batch that missed the log, was overwritten, or has an unknown outcome.
     pub(super) fn dropped(&mut self, id: raft::ProposalId, settled: &Settled, out: &mut Vec<Output>) {
         let Some(batch) = self.batches.remove(&id) else { return };
         for origin in batch.origins {

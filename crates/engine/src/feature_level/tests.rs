@@ -1,4 +1,4 @@
-//! Members of two levels work together, and what is new comes when the last of the old ones is gone.
+//! Members of two levels work together, and the level rises when the last old member is gone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ impl Group {
                         inputs.push(Input::Persisted(PersistId(number.0)));
                     }
                     Output::Send { to, message, .. } => self.waiting.push((id, to, message)),
-                    // The objects that every cluster has are not what this is about.
+                    // This test ignores the bootstrap objects.
                     Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
                     Output::Outdated { cluster, .. } => self.outdated.push((id, cluster)),
                     _ => {}

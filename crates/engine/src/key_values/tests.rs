@@ -57,7 +57,7 @@ impl World {
         self.bucket("stock")?.prepare(&self.store.view(), call, Rows::default())
     }
 
-    /// Prepares a call and writes what it comes to.
+    /// Prepares a call and applies its write.
     fn call(&mut self, call: &KeyValueCall) -> Result<KeyValueAnswer, KeyValueError> {
         match self.prepare(call)? {
             Prepared::Answer(answer) => Ok(answer),
@@ -280,7 +280,7 @@ impl Alone {
         self.step(Input::Submit(crate::ProposalId(1), transaction));
     }
 
-    /// Until it is to be woken next, or a second when nothing is waited for.
+    /// Advances to the next wake-up, or by a second if there is none.
     fn advance(&mut self) {
         let wait = self.plane.next_wakeup().map(|next| next.saturating_since(self.now.mono));
         self.now = self.now.after(wait.unwrap_or(std::time::Duration::from_secs(1)));

@@ -55,7 +55,7 @@ fn a_request_that_is_never_answered_fails_its_key_and_is_made_again() {
     now = now.after(Duration::from_millis(5));
     let second = patches(leader.run(&view, now));
     assert_eq!(second.len(), 1);
-    // The word that comes after all is nobody's any more.
+    // The leader ignores a late answer.
     leader.answered(first[0], &Response::json(200, b"{}".as_slice()), now);
     assert!(patches(leader.run(&view, now)).is_empty());
 }

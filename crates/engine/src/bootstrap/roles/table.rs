@@ -1,12 +1,12 @@
-//! The rules of Kubernetes' default ClusterRoles, and who is bound to them.
+//! The rules of Kubernetes' default ClusterRoles, and their subjects.
 //!
-//! The user-facing roles are whole, kinds included that Coracle does not serve yet: what they allow is the same on any cluster.
+//! The user-facing roles include kinds that Coracle does not serve, so they allow the same on any cluster.
 
 /// A default ClusterRole.
 #[derive(Debug)]
 pub(super) struct Role {
     pub(super) name: &'static str,
-    /// The roles that it is put together into.
+    /// The roles that aggregate it.
     pub(super) aggregated_to: &'static [&'static str],
     /// The name by which its own rules are put together, when they are.
     pub(super) aggregates: Option<&'static str>,
@@ -140,7 +140,7 @@ const VIEW: &[Rule] = &[
 
 /// The ClusterRoleBindings, each of the role of its own name, and the groups that they bind to it.
 ///
-/// Nodes are bound to none: the node authorizer says what each may do.
+/// Nodes are bound to none: the node authorizer decides their permissions.
 pub(super) const BINDINGS: &[(&str, &[&str])] = &[
     ("cluster-admin", &["system:masters"]),
     ("system:monitoring", &["system:monitoring"]),

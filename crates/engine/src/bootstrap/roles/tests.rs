@@ -4,7 +4,7 @@ use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 
 use super::*;
 
-/// A store with what the actions say, as if the API server had carried them out.
+/// Applies the actions to a store, as the API server would.
 fn carried_out(store: &mut Store, actions: Vec<Action>) {
     for action in actions {
         let write = match action {

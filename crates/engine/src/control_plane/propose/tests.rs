@@ -1,4 +1,4 @@
-//! What waits for a disk that does not answer, on a member that is alone.
+//! Transactions that wait for a hanging disk, on a sole member.
 
 use coracle_api::resources::CONFIG_MAPS;
 use coracle_api::{Attributes, ObjectKey, Response, canonical_json};
@@ -12,7 +12,7 @@ use crate::{AutopilotOptions, ControlPlaneOptions, FEATURE_LEVEL, Input, SNAPSHO
 struct Alone {
     plane: ControlPlane,
     now: Now,
-    /// Whether the disk does not answer, and what it owes.
+    /// Whether the disk hangs, and the batches that it has not confirmed.
     hangs: bool,
     owed: Option<PersistId>,
     settled: BTreeMap<u64, Settled>,
@@ -70,7 +70,7 @@ impl Alone {
         }
     }
 
-    /// How many were told to come again later.
+    /// The number of proposals refused as busy.
     fn refused(&self) -> usize {
         self.settled.values().filter(|settled| **settled == Settled::Busy).count()
     }
@@ -84,7 +84,7 @@ fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs()
     let waiting = PENDING_BYTES_MAX >> 20;
     assert_eq!(alone.refused(), 100 - BATCHES_IN_FLIGHT_MAX - waiting, "the others would take too much memory");
     let before = alone.now.mono;
-    // What the disk has been given may still come about.
+    // The batches that the disk already has may still commit.
     while alone.refused() < 100 - BATCHES_IN_FLIGHT_MAX {
         alone.wake();
         assert!(alone.now.mono.saturating_since(before) < Duration::from_secs(10), "sooner than clients give up");
