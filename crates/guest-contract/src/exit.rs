@@ -1,6 +1,6 @@
 //! How guests end, in the terms of containers.
 //!
-//! A program's exit code is its own. Other ends have the codes that container runtimes report, 128 and the number of a signal: a trap is 134
+//! A program's exit code is its own. Other ends have the codes that container runtimes report, 128 and the number of a signal. A trap is 134
 //! (SIGABRT), an interrupted guest 130, a stopped one 143, a killed one 137. A guest that exceeded its memory is `OOMKilled` and one that used
 //! up its instructions `FuelExhausted`, both 137.
 

@@ -1,5 +1,4 @@
-//! The contract between a WebAssembly guest and the runtime that runs it: which interfaces the guest may import, which arguments and
-//! variables it is given, what its memory is charged to, and how its end is reported.
+//! The contract between a WebAssembly guest and its runtime: allowed imports, arguments, variables, memory accounting, and the exit report.
 //!
 //! The runtime on threads (`coracle-runtime-wasm`) and the runtime under virtual time (`coracle-runtime-simulated`) share this crate, so
 //! that a program behaves alike in both. The crate is pure: it runs no guest and links no interface.

@@ -1,7 +1,7 @@
 //! The interfaces that guests may import, and the sentence for a guest that imports another one.
 //!
-//! A component takes seconds to compile, so its imports are compared with these tables first. The tables name what the runtime's linkers
-//! have; a test of the runtime compares the two. A missing function of an interface is found when the program is linked.
+//! A component takes seconds to compile, so its imports are compared with these tables first. The tables name the interfaces of the
+//! runtime's linkers; a test of the runtime compares the two. A missing function of an interface is found when the program is linked.
 //!
 //! Versions match as wasmtime matches them: all `0.2.x` are one, `0.3.x` another, a prerelease is itself only.
 
@@ -108,7 +108,7 @@ pub const PACKAGES: &[Package] = &[
 /// The names of the modules that core modules may import from.
 const MODULES: &[&str] = &["wasi_snapshot_preview1"];
 
-/// Whose interfaces these are, where people will wonder: the start of a name, and what it is.
+/// Well-known interfaces of other hosts: a name prefix, and a description for the user.
 const FOREIGN: &[(&str, &str)] = &[
     ("fermyon:spin/", "an interface of Spin, whose applications need Spin's own runtime"),
     ("fermyon:", "an interface of Spin, whose applications need Spin's own runtime"),
@@ -119,7 +119,7 @@ const FOREIGN: &[(&str, &str)] = &[
     ("golem:", "an interface of Golem, whose workers need Golem's own runtime"),
 ];
 
-/// What the modules are that core programs often import from.
+/// Descriptions of the foreign modules that core programs often import from.
 const FOREIGN_MODULES: &[(&str, &str)] = &[
     ("wasi_unstable", "an early WASI from before 0.1; build the program with a newer toolchain"),
     ("env", "what a linker did not find, or what Emscripten brings; build the program for wasm32-wasip1"),
@@ -128,7 +128,7 @@ const FOREIGN_MODULES: &[(&str, &str)] = &[
     ("gojs", "for browsers, by Go; build the program with GOOS=wasip1"),
 ];
 
-/// The most missing imports that are told of.
+/// The most missing imports in a message.
 const TOLD_MAX: usize = 4;
 
 /// Compares a program's imports with the interfaces on offer. A malformed binary passes, because the compiler describes its fault better.
@@ -173,7 +173,7 @@ fn is_synchronous(binary: &[u8]) -> Option<bool> {
     Some(!is_new)
 }
 
-/// What is missing of a component's imports. Interfaces that have nothing but types need nobody to offer them.
+/// A component's unsupported imports. An interface with only types needs no implementation.
 fn of_component(binary: &[u8]) -> Option<Vec<String>> {
     let mut validator = Validator::new_with_features(WasmFeatures::all());
     let (mut depth, mut names) = (0_u32, Vec::new());
@@ -233,7 +233,7 @@ fn of_module(binary: &[u8]) -> Option<Vec<String>> {
     Some(told.collect())
 }
 
-/// What is wrong with an import of a component; none when it is on offer.
+/// The problem with a component's import; `None` if the runtime offers it.
 fn wrong_with(import: &str) -> Option<String> {
     let Some((path, version)) = import.split_once('@').or(Some((import, ""))).filter(|(path, _)| path.contains('/'))
     else {
@@ -295,7 +295,7 @@ impl Version {
         parts.next().is_none().then_some(Self { numbers, pre })
     }
 
-    /// What compatible versions have in common: the first number that is not zero, and those before it.
+    /// The part that compatible versions share: the first number that is not zero, and those before it.
     fn track(self) -> [u64; 3] {
         match self.numbers {
             [0, 0, patch] => [0, 0, patch],

@@ -1,4 +1,4 @@
-//! What a binary must be to run as a program.
+//! The requirements on a binary that runs as a program.
 
 use wasmtime::{ExternType, Module};
 

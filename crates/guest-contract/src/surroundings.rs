@@ -20,7 +20,7 @@ pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) ->
 }
 
 /// The variables of a container's program: `HOSTNAME`, which container runtimes set, those of the image (`NAME=value`), and those of the
-/// container, which replace the others of the same name.
+/// container. The container's replace others of the same name.
 pub fn environment(spec: &ContainerSpec, sandbox: &Sandbox, image: &[String]) -> Vec<(String, String)> {
     let mut env = vec![("HOSTNAME".to_owned(), sandbox.hostname.clone())];
     env.extend(image.iter().filter_map(|text| text.split_once('=')).map(|(n, v)| (n.to_owned(), v.to_owned())));

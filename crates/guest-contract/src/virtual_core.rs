@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Instructions (units of fuel) that a virtual core carries out in a microsecond.
 ///
-/// With ten million instructions a second a test simulates an hour of a spinning guest in about a minute, and the start of a
+/// With ten million instructions a second a test simulates an hour of a spinning guest in about a minute. The start of a
 /// program takes milliseconds.
 const FUEL_A_MICROSECOND: u64 = 10;
 /// Instructions that a virtual core carries out in a second.
@@ -12,7 +12,7 @@ pub const FUEL_A_SECOND: u64 = FUEL_A_MICROSECOND * 1_000_000;
 /// The longest turn of a guest in instructions. It takes ten milliseconds, after which a spinning guest can be stopped.
 pub const SLICE_FUEL_MAX: u64 = FUEL_A_SECOND / 100;
 
-/// The time that a virtual core takes for so many instructions.
+/// The time that a virtual core takes for `fuel` instructions.
 pub fn core_time(fuel: u64) -> Duration {
     Duration::from_nanos(fuel.saturating_mul(1_000 / FUEL_A_MICROSECOND))
 }
