@@ -1,4 +1,4 @@
-//! Why the image store does not do what it is asked.
+//! The errors of the image store.
 
 use std::io;
 use std::path::PathBuf;

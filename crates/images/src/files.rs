@@ -26,7 +26,7 @@ pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> io::Result<(
 }
 
 /// Writes a file beside its place with these permissions and moves it to its place. A loss of power soon after may leave a part of the
-/// file, so this is for files that the node writes again when it starts.
+/// file. So this is for files that the node writes again when it starts.
 ///
 /// # Errors
 ///

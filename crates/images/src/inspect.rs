@@ -1,4 +1,4 @@
-//! What a WebAssembly file is, without compiling it: a module or a component, what it exports and what it needs.
+//! Inspects a WebAssembly file without compiling it: its kind, exports and imports.
 
 use std::collections::BTreeSet;
 
@@ -6,30 +6,30 @@ use wasmparser::{Parser, Payload};
 
 use crate::store::Image;
 
-/// What was found. Names are in the order of the alphabet.
+/// The result of an inspection. Names are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
     /// Whether it is a component; a core module otherwise.
     pub component: bool,
-    /// The names of what it exports.
+    /// The names of its exports.
     pub exports: Vec<String>,
-    /// The names of what it imports; of a module `module.field`.
+    /// The names of its imports; of a module `module.field`.
     pub imports: Vec<String>,
 }
 
-/// An image of the store, and what it is.
+/// An image of the store with its inspection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageDetails {
     /// The image.
     pub image: Image,
-    /// What was found in it.
+    /// The result of inspecting it.
     pub inspection: Inspection,
     /// The size of its compiled code in bytes, as far as that is kept in files.
     pub compiled_size: u64,
 }
 
 impl Inspection {
-    /// What the file is as a program: the world that it is of.
+    /// The program's WASI world.
     pub fn world(&self) -> &'static str {
         let exports = |name: &str| self.exports.iter().any(|export| export.starts_with(name));
         match (self.component, exports("wasi:http/"), exports("wasi:cli/run@")) {

@@ -1,6 +1,6 @@
-//! Registries: where each is reached, how, and as whom.
+//! Registries: their addresses, transports and logins.
 //!
-//! The settings are those of k3s' `registries.yaml`; whoever reads such a file makes [`Registries`] of it.
+//! The settings are those of k3s' `registries.yaml`; the caller parses such a file into [`Registries`].
 
 mod artifact;
 mod error;
@@ -30,7 +30,7 @@ pub use push::{PushError, push};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long nothing may come before a transfer counts as broken (the kubelet's deadline for the progress of a pull).
 const PROGRESS_DEADLINE: Duration = Duration::from_mins(1);
-/// What registries are told who asks.
+/// The user agent for registries.
 const USER_AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 /// The settings of every registry that has none of its own.
 const ANY: &str = "*";
@@ -50,7 +50,7 @@ pub struct Registries {
 pub struct Mirror {
     /// `http://` or `https://`, host and port.
     pub endpoints: Vec<Endpoint>,
-    /// What to replace in the repository's name, which must match as a whole or in part: the first pattern that does.
+    /// Rewrites of the repository's name. The first pattern that matches any part applies.
     pub rewrite: Vec<(Regex, String)>,
 }
 
@@ -66,7 +66,7 @@ pub struct Endpoint {
 /// How to speak to a host.
 #[derive(Clone, Default)]
 pub struct HostSettings {
-    /// As whom, where a pod has nobody.
+    /// The login to use if the pod has none.
     pub login: Option<Login>,
     /// Authorities to trust beside the machine's, DER.
     pub authorities: Vec<Vec<u8>>,
@@ -126,7 +126,7 @@ impl Registries {
         .map_err(|error| error::chain(&error))
     }
 
-    /// As whom to ask a host: those given, its own settings', and nobody.
+    /// The logins to try at a host: the given ones, the host's own, and anonymous.
     fn users(&self, endpoint: &Endpoint, logins: &[Login]) -> Vec<RegistryAuth> {
         let own = self.hosts.get(&endpoint.host).and_then(|settings| settings.login.as_ref());
         let basic = |login: &Login| RegistryAuth::Basic(login.username.clone(), login.password.clone());
@@ -150,7 +150,7 @@ fn at(endpoint: &Endpoint, repository: &str, image: &Reference) -> Reference {
     }
 }
 
-/// Whether a registry is on this machine: nobody listens in between.
+/// Whether a registry is on this machine, which rules out eavesdropping.
 fn is_loopback(registry: &str) -> bool {
     let host = match registry.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,

@@ -236,7 +236,7 @@ impl ImageStore {
         inner.index.values().any(|image| image.digest == digest)
     }
 
-    /// What the image of a name is; `None`: there is no such name. Compiled code is looked for in this folder.
+    /// The details of an image; `None`: there is no such name. Compiled code is looked for in this folder.
     pub fn inspect(&self, name: &str, compiled: Option<&Path>) -> Result<Option<ImageDetails>, Error> {
         let failed = |reason| Error::InvalidName { name: name.to_owned(), reason };
         let Some(image) = self.find(&canonical_image_name(name).map_err(failed)?) else { return Ok(None) };
@@ -256,7 +256,7 @@ impl ImageStore {
             return Some(image.clone());
         }
         let bytes = self.builtin.as_ref()?(canonical)?;
-        // What is neither a module nor the text of one stays as it is: the container that is made of it says what is wrong.
+        // Invalid contents stay unchanged. The creation of a container then reports the defect.
         let binary = if bytes.starts_with(b"\0asm") { bytes } else { to_binary(&bytes).map_or(bytes, Arc::from) };
         let image = Image {
             name: canonical.to_owned(),
@@ -300,7 +300,7 @@ impl ImageStore {
         files::write_atomically(&path, &text, 0o600).map_err(Error::io("write", path))
     }
 
-    /// Removes contents that no name points at. What cannot be removed is only space: it stays.
+    /// Removes contents that no name points at. A failed removal only wastes space.
     fn collect(&self, inner: &mut Inner, digest: &str) {
         if inner.index.values().any(|image| image.digest == digest) {
             return;

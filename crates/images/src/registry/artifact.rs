@@ -1,5 +1,5 @@
-//! What a manifest describes: a WebAssembly artifact of the CNCF's format or an older one, an image with a `.wasm` file as its entry point, or
-//! something that this runtime does not run. It reads values; it fetches nothing.
+//! Classifies a manifest. It describes a WebAssembly artifact (CNCF or older), an image with a `.wasm` entry point, or an unsupported image.
+//! It reads values; it fetches nothing.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ const WASM_LAYERS: [&str; 4] = [
 const SPIN_CONFIG: &str = "application/vnd.fermyon.spin.application.v1+config";
 /// The operating systems of WebAssembly images.
 const WASI: [&str; 4] = ["wasi", "wasip1", "wasip2", "wasip3"];
-/// What `crun` and `buildah` mark images with that hold a module for some other platform.
+/// The annotation of `crun` and `buildah` for an image of another platform that holds a module.
 const COMPAT_ANNOTATION: &str = "module.wasm.image/variant";
 /// The most layers of an image that are looked through.
 const LAYERS_MAX: usize = 32;
@@ -46,13 +46,13 @@ pub struct ImageConfig {
 /// Why an image is not run: it is of another kind, or of none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// What runs it, if anything here does.
+    /// The runtime that can run it, if any.
     pub(super) kind: Option<RuntimeKind>,
-    /// What it is, in a sentence that begins with "it".
+    /// The reason, in a sentence that begins with "it".
     pub(super) why: String,
 }
 
-/// What to fetch of an image.
+/// The parts of an image to fetch.
 #[derive(Debug)]
 pub(super) enum Plan {
     /// This layer is the module.
@@ -86,7 +86,7 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
     {
         return Ok(only.digest.clone());
     }
-    // What builders add about an image says that it is of no platform.
+    // Attestations from builders have the platform `unknown`.
     let named = index.manifests.iter().filter_map(platform).filter(|(os, _)| os != "unknown");
     let platforms: Vec<String> = named.map(|(os, architecture)| format!("{os}/{architecture}")).collect();
     if platforms.is_empty() {
@@ -95,7 +95,7 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
     Err(container(&platforms.join(", ")))
 }
 
-/// What to fetch of an image.
+/// Chooses the parts of an image to fetch.
 pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     let (config, layers) = (manifest.config.media_type.as_str(), manifest.layers.as_slice());
     if config == SPIN_CONFIG {

@@ -1,4 +1,4 @@
-//! What a registry refused, in one sentence.
+//! A registry's failure, in one sentence.
 
 use oci_client::errors::{OciDistributionError, OciErrorCode};
 
@@ -9,7 +9,7 @@ pub(super) enum Failure {
     Denied(String),
     /// The registry answered, and does not have it.
     Missing(String),
-    /// It was not reached, or broke off, or makes no sense: another place may do better.
+    /// The registry was unreachable, disconnected or sent an invalid answer: another place may do better.
     Broken(String),
 }
 
@@ -31,7 +31,7 @@ impl Failure {
                 match envelope.errors.first().map(|error| &error.code) {
                     Some(OciErrorCode::Unauthorized) => Self::Denied(format!("unauthorized: {told}")),
                     Some(OciErrorCode::Denied) => Self::Denied(format!("denied: {told}")),
-                    // Registries hide what somebody may not see.
+                    // Registries report a forbidden repository as unknown.
                     Some(OciErrorCode::NameUnknown) => Self::Denied(format!("name unknown: {told}")),
                     Some(OciErrorCode::ManifestUnknown | OciErrorCode::NotFound | OciErrorCode::BlobUnknown) => {
                         Self::Missing(told)

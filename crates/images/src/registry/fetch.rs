@@ -1,6 +1,6 @@
-//! Fetches images: finds out what an image is, streams what is missing of it into a file, and verifies it.
+//! Fetches images: classifies an image, streams its missing parts into a file, and verifies them.
 //!
-//! It knows no policy: whether to fetch, when to try again, and as whom, it is told.
+//! It has no policy. The caller decides on pulls, retries and logins.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -40,7 +40,7 @@ pub struct Fetcher {
     /// Where files are while they come.
     dir: PathBuf,
     permits: Semaphore,
-    /// One lock an image's contents: what two images share comes once. Only what is being fetched is here.
+    /// One lock for each content being fetched, so that two images download a shared content once.
     contents: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -64,7 +64,7 @@ pub enum Contents {
     File(NamedTempFile),
 }
 
-/// A user that a registry let in, with what the name leads to there.
+/// An accepted login, with the manifest that the name resolves to.
 struct Found<'a> {
     visitor: Visitor<'a>,
     manifest: Bytes,
@@ -77,7 +77,7 @@ impl Fetcher {
         Self { registries, dir, permits: Semaphore::new(PULLS_MAX), contents: Mutex::default() }
     }
 
-    /// Brings the image that its name leads to now into the store. It asks the registry as each of the users in turn, and last as nobody.
+    /// Brings the image that its name leads to now into the store. It asks the registry as each of the users in turn, and last anonymously.
     ///
     /// # Errors
     ///
@@ -102,7 +102,7 @@ impl Fetcher {
                 reference.repository()
             )),
             Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
-            // Whoever is without a network has another way.
+            // A user without a network needs to learn the alternative.
             Failure::Broken(why) => {
                 let registry = reference.registry();
                 let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
@@ -140,7 +140,7 @@ impl Fetcher {
                 Err(failure) => failures.push((source.endpoint.host, failure)),
             }
         }
-        // The registry itself is asked last, and knows best; what a mirror said only helps to find what is wrong with it.
+        // The registry itself is asked last and is authoritative. A mirror's error only helps to debug the mirror.
         let (_, last) =
             failures.pop().unwrap_or_else(|| (String::new(), Failure::Broken("there is nobody to ask".into())));
         let mut mirrors = String::new();
@@ -164,7 +164,7 @@ impl Fetcher {
             };
             match asked.await {
                 Ok(found) => return Ok(found),
-                // The first user is whom the pod names; what nobody is told says less.
+                // Keep the refusal of the pod's own login, which says more than the anonymous one.
                 Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => _ = refused.get_or_insert(failure),
                 Err(failure) => return Err(failure),
             }
@@ -227,9 +227,9 @@ impl Fetcher {
 /// Why contents did not come.
 #[derive(Debug)]
 pub(super) enum Stopped {
-    /// They are not to be run.
+    /// The contents are not runnable.
     Refused(Refusal),
-    /// They could not be had.
+    /// The download failed.
     Failed(String),
 }
 

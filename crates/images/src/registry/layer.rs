@@ -92,7 +92,7 @@ async fn go_on(
         match visitor.ask(move || client.pull_blob_stream_partial(image, layer, from, None)).await {
             Ok(BlobResponse::Partial(stream)) => stream,
             Ok(BlobResponse::Full(stream)) => {
-                // It begins anew, and so do we.
+                // The registry restarts the transfer, so the file restarts too.
                 out.set_len(0).await.map_err(disk)?;
                 out.seek(SeekFrom::Start(0)).await.map_err(disk)?;
                 *written = 0;

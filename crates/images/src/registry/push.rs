@@ -33,7 +33,7 @@ pub struct PushError {
 ///
 /// # Errors
 ///
-/// When the name is none, the bytes are no WebAssembly, or the registry does not take them.
+/// When the name is invalid, the bytes are no WebAssembly, or the registry does not take them.
 pub async fn push(
     registries: &Registries,
     logins: &[Login],
@@ -83,7 +83,7 @@ pub async fn push(
     Err(failed(format!("access denied: {}", refused.unwrap_or_default())))
 }
 
-/// The artifact's config: what the program is, and what it needs.
+/// The artifact's config: the program's kind and requirements.
 fn config(binary: &[u8], created: Timestamp) -> Result<Vec<u8>, String> {
     let found = inspect::inspect(binary)?;
     let mut config = json!({

@@ -1,4 +1,4 @@
-//! Tokens: what registries take in the place of a password, and the servers that issue them.
+//! The bearer tokens of registries, and the servers that issue them.
 //!
 //! A registry says where there are some when it refuses a request. A client with or without a password asks there for a token. An identity
 //! token, which `docker login` keeps where users sign in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good
@@ -21,7 +21,7 @@ const CLIENT: &str = "coracle";
 /// The longest answer with a token.
 const ANSWER_MAX: usize = 1 << 20;
 
-/// What a registry wants to see.
+/// The credential that a registry asks for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     /// A token of these.
@@ -35,7 +35,7 @@ pub(super) enum Wanted {
 pub(super) struct Realm {
     url: Url,
     service: String,
-    /// What the token has to be good for, where the registry says so.
+    /// The token's required scope, if the registry names one.
     scope: Option<String>,
 }
 
@@ -47,7 +47,7 @@ struct Answer {
 }
 
 impl Wanted {
-    /// What the head of a refusal says; a token where the registry takes either.
+    /// Parses the challenge of a refusal, and prefers a token if the registry takes either.
     pub(super) fn of(refusal: &HeaderMap) -> Option<Self> {
         let said: Vec<&str> = refusal.get_all(WWW_AUTHENTICATE).iter().filter_map(|said| said.to_str().ok()).collect();
         let said = said.join(", ");
@@ -72,7 +72,7 @@ impl Realm {
         Err(Failure::Denied("it wants a password or an identity token to be sent without TLS".into()))
     }
 
-    /// A token for a user of the registry at an endpoint. It is good for what the registry said, or else for this.
+    /// A token for a user of the registry at an endpoint. It has the registry's scope, or else `scope`.
     pub(super) async fn token(
         mut self,
         client: &Client,
@@ -128,7 +128,7 @@ impl Realm {
 impl Registries {
     /// A user as the registry takes them: an identity token is exchanged for a token for this image and these actions (`pull`, `push,pull`).
     ///
-    /// The client of registries sends a password wherever the registry says. So it is looked first where that is.
+    /// The registry client sends a password to any address that the registry names, so check that address first.
     pub(super) async fn admit(
         &self,
         endpoint: &Endpoint,
@@ -152,7 +152,7 @@ impl Registries {
         }
     }
 
-    /// A client for one place, for what the client of registries has no word for.
+    /// An HTTP client for one endpoint, for requests that the registry client lacks.
     pub(super) fn http_client(&self, endpoint: &Endpoint) -> Result<Client, Failure> {
         let settings = self.hosts.get(&endpoint.host).cloned().unwrap_or_default();
         provide_tls();
@@ -175,13 +175,13 @@ pub(super) fn root(endpoint: &Endpoint, image: &Reference) -> String {
     format!("{scheme}://{}", image.resolve_registry())
 }
 
-/// What a token is good for.
+/// The scope of a token.
 pub(super) fn scope(image: &Reference, actions: &str) -> String {
     format!("repository:{}:{actions}", image.repository())
 }
 
 pub(super) fn broken(error: reqwest::Error) -> Failure {
-    // An address may hold what is secret.
+    // A URL may hold a secret.
     Failure::Broken(chain(&error.without_url()))
 }
 

@@ -1,7 +1,7 @@
 //! A user at a registry. The client authenticates whenever the registry challenges a request.
 //!
-//! Most registries say at `/v2/` what they want, where their client asks first. Others leave that open to everybody and refuse a manifest or
-//! a blob. Every refusal is therefore answered.
+//! Most registries send their challenge at `/v2/`, which the client asks first. Others leave that open and refuse a manifest or a blob. So
+//! this module answers every challenge.
 
 use coracle_node::runtime::Login;
 use oci_client::errors::OciDistributionError;
@@ -45,7 +45,7 @@ impl Registries {
 }
 
 impl Visitor<'_> {
-    /// Asks something, and once more after the registry was shown what it wants to see for that.
+    /// Sends a request, and repeats it once after answering the registry's challenge.
     pub(super) async fn ask<T, Asking>(&self, question: impl Fn() -> Asking) -> Result<T, Failure>
     where
         Asking: Future<Output = Result<T, OciDistributionError>>,
@@ -62,7 +62,7 @@ impl Visitor<'_> {
         answered.map_err(|error| Failure::of(&error))
     }
 
-    /// Shows the registry what it wants to see for a request that it refused; false when the user does not have it.
+    /// Answers the challenge of a refused request. False if the user lacks that credential.
     async fn show(&self, refused: &str) -> Result<bool, Failure> {
         let client = self.registries.http_client(&self.endpoint)?;
         let answer = client.get(refused).send().await.map_err(broken)?;

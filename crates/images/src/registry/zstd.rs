@@ -1,11 +1,11 @@
-//! Reads what is compressed with zstd: frame after frame, as tools write it that compress in pieces, without what they put between for themselves.
+//! Decompresses zstd. It reads several frames, as chunking tools write them, and ignores skippable frames.
 
 use std::io::{self, BufRead, BufReader, Read};
 
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// The most that a frame may refer back to: what `zstd` itself reads unless it is told otherwise.
+/// The largest window of a frame: the default limit of `zstd` itself.
 const WINDOW_MAX: u64 = 128 << 20;
 
 pub(super) struct Frames<R> {

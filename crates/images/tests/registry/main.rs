@@ -13,7 +13,7 @@ use server::{IMAGE_CONFIG, Key, LOGIN, Registry, WASM_CONFIG, digest};
 use tempfile::TempDir;
 
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
-/// What a token has to be good for, as a query and a form have it.
+/// The required scope of a token, encoded for a query or form.
 const PULLS_WEB: &str = "scope=repository%3Aweb%3Apull";
 
 /// A node's store in memory, and its fetcher.

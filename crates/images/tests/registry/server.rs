@@ -28,10 +28,10 @@ pub(crate) struct Registry {
     door: Door,
 }
 
-/// The part of the paths that are closed, and what opens them.
+/// The part of the paths that are closed, and their credential.
 type Door = Arc<Mutex<Option<(&'static str, Key)>>>;
 
-/// What a registry wants to see.
+/// The credential that a registry asks for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Key {
     /// A token, which it gives to requests for one that have all these words.
@@ -128,7 +128,7 @@ fn read(stream: &mut TcpStream) -> String {
     head + &String::from_utf8(body).unwrap()
 }
 
-/// Whether a request may go on. One for a token is answered, one without what is wanted is told so.
+/// Whether a request may go on. Answers token requests, and challenges a request without the credential.
 fn is_let_in(stream: &mut TcpStream, host: &str, request: &str, part: &str, key: Key) -> bool {
     let has = |words: &str| request.to_ascii_lowercase().contains(&words.to_ascii_lowercase());
     let path = request.split(' ').nth(1).unwrap_or_default();
