@@ -1,4 +1,4 @@
-//! Connections that come to a socket of this machine: each is served beside the others, with a bound on how many there are.
+//! Accepts the connections of a socket and serves a bounded number concurrently.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 /// How long a socket waits for others to close their file descriptors when there is none left.
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(50);
 
-/// Serves each connection, at most so many at a time, until the socket is closed; more wait in the operating system's queue. What is being
-/// served then ends as it likes.
+/// Serves at most `most` connections at a time until the socket closes. More wait in the kernel's backlog. Open connections outlive the
+/// socket.
 pub async fn connections<Serving>(
     listener: &TcpListener,
     most: usize,

@@ -1,12 +1,11 @@
-//! Bytes from one stream to another, as many at once as there are: connections that wait hold little, and those that pour are not
-//! held up by a system call for each few kilobytes.
+//! Copies bytes between streams with a growing buffer. Idle connections hold little memory, and fast ones need few system calls.
 
 use std::io;
 
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
-/// What is read at once, at first and at most.
+/// The initial and the largest read size.
 const FIRST: usize = 8 << 10;
 const MOST: usize = 64 << 10;
 
@@ -23,7 +22,7 @@ pub async fn both_ways(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead +
     tokio::try_join!(there, back).map(drop)
 }
 
-/// Carries what comes from one stream to the other until its end, and then ends the other's way.
+/// Copies one stream to the other until its end, then shuts down the writer.
 ///
 /// # Errors
 ///

@@ -1,6 +1,6 @@
 //! The Dialer opens every connection into the cluster: it finds the ready endpoint behind a name or an address.
 //!
-//! For Wasm pods the network is virtual: a connection is a pair of byte streams in the process, and nothing touches the
+//! For Wasm pods the network is virtual. A connection is a pair of byte streams in the process, and nothing touches the
 //! operating system unless the destination is outside the cluster.
 
 use std::convert::Infallible;
@@ -47,11 +47,11 @@ pub use turns::Turns;
 
 /// How long a connection that leaves the process may take to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection waits for new endpoints when all that are known refuse it: a pod that ends refuses before its
+/// How long a connection waits for new endpoints when all that are known refuse it. A pod that ends refuses before its
 /// endpoint is taken out, which takes milliseconds.
 const ENDPOINTS_WAIT: Duration = Duration::from_secs(2);
 
-/// What is spoken at a port.
+/// The transport protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub enum Protocol {
     /// A stream of bytes.
@@ -94,9 +94,9 @@ impl ServicePort {
 /// Whether a connection to a pod that is being deleted is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum WhileEnding {
-    /// It is, as long as the pod listens: the client wants this very pod, or there is no other endpoint.
+    /// Connect while the pod listens: the client wants this very pod, or there is no other endpoint.
     Connect,
-    /// It is refused, and the client goes to another endpoint. This begins when the pod's node knows of the deletion, which is before the
+    /// Refuse, so that the client goes to another endpoint. This begins when the pod's node knows of the deletion, which is before the
     /// pod is asked to end.
     Refuse,
 }
@@ -110,7 +110,7 @@ pub struct PodPort {
     pub pod: Uid,
     /// The number of the port.
     pub port: u16,
-    /// What is spoken there.
+    /// The port's protocol.
     pub protocol: Protocol,
     /// Whether the pod is connected to while it is being deleted.
     pub while_ending: WhileEnding,
@@ -135,7 +135,7 @@ impl PodPort {
     }
 }
 
-/// What a client means by an address.
+/// The destination that an address stands for.
 #[derive(Clone, Debug)]
 pub(crate) enum Meant {
     /// A port of a service.
@@ -144,7 +144,7 @@ pub(crate) enum Meant {
     Address(SocketAddr, End),
 }
 
-/// What the host or one of its containers means by an address.
+/// The destination of an address, for the host or one of its containers.
 pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: Protocol) -> Meant {
     let view = plane.view();
     let end = end_at(plane, &view, from);
@@ -161,7 +161,7 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
     }
 }
 
-/// A connection to what is meant, inside the cluster.
+/// Connects to a destination inside the cluster.
 pub(crate) async fn dial_meant(plane: &Arc<DataPlane>, meant: &Meant) -> Result<ByteStream, OpenError> {
     match meant {
         Meant::Service(port) => dial_service(plane, port.clone()).await,
@@ -209,7 +209,7 @@ pub async fn dial_from_pod(plane: &Arc<DataPlane>, from: &Uid, to: &Destination)
     }
 }
 
-/// A connection to a port of a service. When the endpoint ends before it has begun with what was sent, another takes over.
+/// A connection to a port of a service. When the endpoint ends before it begins the request, another takes over.
 pub(crate) async fn dial_service(plane: &Arc<DataPlane>, to: ServicePort) -> Result<ByteStream, OpenError> {
     let first = connect(plane, &to).await?;
     Ok(service_stream(plane, to, first))
@@ -255,7 +255,7 @@ fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, Stre
     let PodPort { node, pod, port, protocol, while_ending, from } = to.clone();
     let runtime =
         plane.pods.runtime(&node).ok_or_else(|| OpenError(format!("node {node:?} is not reachable from here")))?;
-    // The node's agent acts on no newer view than this one: a connection that is let in here comes before the pod is asked to end.
+    // The node's agent never has a newer view than this one. So an admitted connection precedes the request to stop the pod.
     if while_ending == WhileEnding::Refuse && is_ending(&plane.view(), &pod) {
         return Err(OpenError(format!("pod {pod} port {port}: connect: connection refused: the pod is ending")));
     }
@@ -273,7 +273,7 @@ fn is_ending(view: &View, pod: &Uid) -> bool {
 
 /// An endpoint that was found.
 enum Reached<T> {
-    /// It was taken as it is.
+    /// The `take` callback accepted the endpoint.
     Taken(T),
     /// A stream to it was opened.
     Open(ByteStream),
@@ -350,7 +350,7 @@ async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<Byte
     }
 }
 
-/// Whether the policies of the cluster let a connection be.
+/// Checks that the cluster's policies allow a connection.
 fn permit(plane: &DataPlane, from: &End, to: &End, port: u16, protocol: Protocol) -> Result<(), OpenError> {
     policy::check(&plane.view(), from, to, port, protocol)
         .map_err(|denied| OpenError(format!("connect: connection refused: {denied}")))
@@ -366,11 +366,11 @@ pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
     if let Some((_, pod)) = plane.pods.pod_at(address).or_else(|| pod_with(view, address)) {
         return End::Pod(pod);
     }
-    // What the host itself sends into the cluster's ranges may come from them.
+    // The host's own traffic into the cluster's ranges may have a source address in them.
     if plane.is_in_cluster(address) || policy::is_node(view, address) { End::Node } else { End::Address(address) }
 }
 
-/// An end's address, as the other end is told. A node has several, and what comes from one is told of none.
+/// The source address that the other end sees. A node has several addresses, so it reports none.
 fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
     let address = match end {
         End::Node => return None,
@@ -394,7 +394,7 @@ async fn api_server(plane: &DataPlane) -> Result<ByteStream, OpenError> {
     }
 }
 
-/// What a pod calls localhost is itself.
+/// Connects a pod to its own localhost.
 async fn own_port(plane: &DataPlane, view: &View, from: &Uid, port: u16) -> Result<ByteStream, OpenError> {
     dial_pod(plane, &PodPort::of(node_of(view, from), from.clone(), port, Protocol::Tcp).inside()).await
 }
@@ -495,7 +495,7 @@ fn no_such_host(name: &str) -> OpenError {
     OpenError(format!("lookup {name}: no such host"))
 }
 
-/// What a pod means by a name: what a hosts file of its own would say comes before the cluster's DNS.
+/// Resolves a name for a pod. The entries of its hosts file come before the cluster's DNS.
 fn meaning(view: &View, from: &Uid, name: &str) -> Name {
     let meant = match names::in_hosts(view, from, name) {
         Some(address) => Name::Address(address),
@@ -516,7 +516,7 @@ fn node_of(view: &View, pod: &Uid) -> String {
     view.by_uid(pod).map(|pod| pod.attribute("spec.nodeName").to_owned()).unwrap_or_default()
 }
 
-/// What is read of a Node here.
+/// The fields to read of a Node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct RangeOfNode {
@@ -530,7 +530,7 @@ struct RangeSpec {
     pod_cidr: String,
 }
 
-/// The node and uid of the pod that has an address, which is in its node's range: a pod with the host's network has no address of its own.
+/// The node and uid of the pod that has an address, which is in its node's range. A pod with the host's network has no address of its own.
 fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
     let is_own = |pod: &&Arc<Object>| {
         let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));

@@ -41,7 +41,7 @@ pub fn address(view: &coracle_store::View) -> Option<IpAddr> {
 /// The port of DNS.
 pub(crate) const PORT: u16 = 53;
 
-/// What becomes of a packet.
+/// The handling of a packet.
 enum Answered {
     /// These bytes are the answer.
     At(Vec<u8>),
@@ -86,7 +86,7 @@ fn answer_at_once(plane: &DataPlane, packet: &[u8], transport: Transport) -> Ans
     }
 }
 
-/// Answers one packet; `None` where it is none that is answered.
+/// Answers one packet; `None` for a packet that gets no answer.
 pub(crate) async fn answer(plane: &DataPlane, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
     match answer_at_once(plane, packet, transport) {
         Answered::At(bytes) => Some(bytes),
@@ -95,7 +95,7 @@ pub(crate) async fn answer(plane: &DataPlane, packet: &[u8], transport: Transpor
     }
 }
 
-/// What the zone says, and the name that is left to others.
+/// The zone's reply, and the name that upstream resolvers must answer.
 fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory_proto::rr::Name>) {
     let query = &question.query;
     let is_ours = |address: IpAddr| plane.is_in_cluster(address);
@@ -111,7 +111,7 @@ fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory
     (reply, found.elsewhere)
 }
 
-/// A connection in the process to the DNS: what a pod gets that dials its Service.
+/// An in-process connection to the DNS, for a pod that dials its Service.
 pub(crate) fn connect(plane: &Arc<DataPlane>) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(64 << 10);
     let plane = Arc::clone(plane);

@@ -1,7 +1,7 @@
-//! Bodies whose end is heard by the connection that sends them.
+//! Bodies that wake their connection when they end.
 //!
-//! hyper (1.13) asks a body that it waits for once more before it waits itself. If the body ends just then, hyper may already have read what the
-//! other side sent next, and nothing would wake the connection: it would stand still until the other side gives up. So the end wakes it.
+//! hyper 1.13 polls a pending body once more before it sleeps. If the body ends just then, hyper may already have read the peer's next bytes.
+//! Nothing would wake the connection until the peer gives up, so the body's end wakes it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -40,7 +40,7 @@ const CLOSE_AFTER: Duration = Duration::from_secs(95);
 /// How long an aggregated API server may take to begin its answer: Kubernetes' timeout of requests.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
 
-/// A server, and how both sides prove who they are.
+/// A server, and how both sides authenticate.
 #[derive(Clone, Debug)]
 pub struct Server {
     /// Where it is.
@@ -76,7 +76,7 @@ struct Connection {
     server: Server,
     sender: SendRequest<Body>,
     opened: Instant,
-    /// What [`routes`] said when the connection was opened.
+    /// The value of [`routes`] when the connection was opened.
     routes: Vec<Revision>,
 }
 
@@ -238,7 +238,7 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
     dialer::dial_service(plane, to).await.map_err(|error| error.0)
 }
 
-/// Says who the user is, in the headers that the ConfigMap `extension-apiserver-authentication` names.
+/// Names the user in the headers that the ConfigMap `extension-apiserver-authentication` names.
 ///
 /// # Errors
 ///

@@ -1,10 +1,9 @@
-//! The host's network, where this process may change it: Services and pods of other nodes are reached by their addresses from the host and
-//! from its containers.
+//! Routes the host and its containers to Services and remote pods, if this process may change the host's network.
 //!
-//! One nftables table redirects what goes into the cluster to sockets of this process, which asks the Dialer; two routes lead the ranges
-//! here. Both are ours alone, are put back when another program removes them, and go with the process. One process a host (a network namespace)
-//! has them; others say so in a condition of their node, and all else works. The process itself needs no privilege: where it has none, a
-//! helper changes the network for it ([`Hands`]).
+//! One nftables table redirects traffic for the cluster to sockets of this process, which asks the Dialer; two routes lead the ranges here.
+//! Both are ours alone, are put back when another program removes them, and go with the process. One process a host (a network namespace) has
+//! them; others say so in a condition of their node, and all else works. The process itself needs no privilege: where it has none, a helper
+//! changes the network for it ([`Hands`]).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,9 +37,9 @@ pub use hands::{Hands, Helpers, Starting, help};
 use redirected::Sockets;
 use ruleset::{Plan, ruleset};
 
-/// How often it is looked whether the rules and routes are still there.
+/// The interval between checks that the rules and routes still exist.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// When it is tried again to have the host's network.
+/// The delay before the next attempt to take the host's network.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The name of the lock: an abstract socket, which the kernel gives to one process of a network namespace and takes back when it ends.
 const LOCK: &[u8] = b"coracle-host-network";
@@ -60,8 +59,8 @@ pub async fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) {
     host.run().await;
 }
 
-/// For a member with containers that leaves its host's network alone: says in Events which NetworkPolicies do not hold between its
-/// containers, until the member stops.
+/// Runs on a member that has containers but leaves the host's network alone. Reports unenforced NetworkPolicies in Events until
+/// the member stops.
 pub async fn leave_alone(plane: Arc<DataPlane>) {
     let mut unfenced = Unfenced::new(&plane);
     let mut views = plane.views.clone();
@@ -190,10 +189,10 @@ impl HostNetwork {
         }
     }
 
-    /// Has a socket for each service's UDP port, and for the DNS: there the kernel need not be asked where a datagram was meant to go.
+    /// Keeps a socket for each UDP Service port and for the DNS. Those sockets need no kernel query for a datagram's original destination.
     ///
-    /// The others are redirected to one socket, too. A transparent proxy would tell where they were meant to go, but where bridged packets go by
-    /// the host's rules (`br_netfilter`, which Docker loads) the kernel forgets what was proxied; what is translated it remembers.
+    /// All other datagrams go to one socket. A transparent proxy would keep their destination, but the kernel loses that state under
+    /// `br_netfilter`, which Docker loads. It keeps NAT state.
     fn follow(&mut self, view: &View) -> io::Result<()> {
         let wanted = datagrams(view, &self.plane.node);
         self.known.retain(|at, _| wanted.contains(at));
@@ -207,7 +206,7 @@ impl HostNetwork {
         Ok(())
     }
 
-    /// Says in the node's condition how it is, where that has changed.
+    /// Updates the node's condition if it has changed.
     async fn tell(&mut self, holds: bool, reason: &'static str, message: String) {
         let told = Some((holds, reason, message));
         if self.told == told {
@@ -254,7 +253,7 @@ fn ranges(plane: &DataPlane) -> Vec<Range> {
     vec![plane.pod_range, plane.service_range]
 }
 
-/// What rules depend on.
+/// The revisions that the rules depend on.
 fn changes(view: &View) -> ([Revision; 2], [Revision; 3]) {
     ([view.last_change(&NODES), view.last_change(&SERVICES)], fences::changes(view))
 }

@@ -1,7 +1,7 @@
 //! Ingresses: requests from outside go to Services by their host and path. The sockets are opened when the first Ingress of a class of
 //! ours is there, on every node.
 //!
-//! The member that leads writes the Ingresses' status, and says in Events what they lack.
+//! The leader writes the status of Ingresses, and reports their faults in Events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -45,7 +45,7 @@ pub struct IngressOptions {
     pub https: Option<SocketAddr>,
 }
 
-/// What TLS needs beside the certificates in Secrets.
+/// The TLS settings besides the certificates in Secrets.
 #[derive(Debug)]
 pub struct IngressTls {
     /// The ciphers.
@@ -54,7 +54,7 @@ pub struct IngressTls {
     pub default: CertifiedKey,
 }
 
-/// What connections need.
+/// The state that connections share.
 #[derive(Debug)]
 struct Shared {
     plane: Arc<DataPlane>,
@@ -108,7 +108,7 @@ struct Ingresses {
     opens: Opens,
     /// The sockets, by whether they speak TLS; `None` while one cannot be had.
     open: BTreeMap<bool, Option<DropGuard>>,
-    /// What was said already.
+    /// The faults already reported.
     told: BTreeSet<Fault>,
     /// The Secrets that hold no certificate, and why.
     unreadable: BTreeMap<ObjectKey, String>,
@@ -258,7 +258,7 @@ fn addresses(view: &View) -> Vec<Value> {
     all.into_iter().map(|address| json!({ "ip": address })).collect()
 }
 
-/// What the rules and statuses depend on.
+/// The revisions that the rules and statuses depend on.
 fn changes(view: &View) -> [Revision; 5] {
     [INGRESSES, INGRESS_CLASSES, SERVICES, SECRETS, NODES].map(|resource| view.last_change(&resource))
 }

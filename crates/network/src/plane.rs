@@ -1,4 +1,4 @@
-//! What the parts of the data plane share, and what they ask of the driver.
+//! The shared state of the data plane, and the traits that the driver implements.
 
 use std::fmt::Debug;
 use std::net::{IpAddr, SocketAddr};
@@ -79,7 +79,7 @@ pub trait Pods: Debug + Send + Sync {
 /// An answer of the API server that is on its way.
 pub type Responding = Pin<Box<dyn Future<Output = Response> + Send>>;
 
-/// The API server of a member, and what a client of it needs.
+/// The API server of a member, and the services that its clients need.
 pub trait Api: Debug + Send + Sync {
     /// The time of the cluster.
     fn now(&self) -> Now;

@@ -25,7 +25,7 @@ impl Reporter {
         Self { plane, component, recorder: EventRecorder::default(), rng }
     }
 
-    /// Writes an Event; what cannot be written is lost.
+    /// Writes an Event, and drops it on failure.
     pub(crate) async fn report(&mut self, record: &EventRecord) {
         let now = self.plane.api.now();
         let write = self.recorder.record(self.component, None, record, now, &mut self.rng);

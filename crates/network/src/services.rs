@@ -1,5 +1,4 @@
-//! Services on the machine: node ports, ports of load balancers, external addresses. What comes in at one the dialer takes to a ready
-//! endpoint.
+//! Services on the machine: node ports, ports of load balancers, external addresses. The Dialer takes their clients to ready endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,7 +29,7 @@ pub use datagrams::{Ends, Flows, receive};
 pub use socket::Socket;
 use wanted::{Behind, Door, Purpose};
 
-/// When a port that could not be had is tried again, and it is looked again which addresses the machine has.
+/// The interval for retrying a failed port and rereading the machine's addresses.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The name that events come from.
 const COMPONENT: &str = "coracle-node-ports";
@@ -145,7 +144,7 @@ impl Ports {
         }
     }
 
-    /// Opens and closes what the services of a view ask for.
+    /// Opens and closes ports to match the Services of a view.
     async fn follow(&mut self, view: &View) {
         let own: BTreeSet<IpAddr> =
             if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect();

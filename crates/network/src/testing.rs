@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::{Api, DataPlane, Pods, Range, Responding};
 
-/// What tests use for TLS.
+/// The TLS provider for tests.
 #[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())

@@ -14,5 +14,5 @@ mod upgrade;
 
 pub use upgrade::{agree, tell};
 
-/// What the driver has counted for a client. It is dropped when the client's stream ends, so that another stream may take its place.
+/// The client's slot in the driver's stream limit. It is dropped when the client's stream ends, so that another stream may take its place.
 pub type Place = Option<Arc<dyn Any + Send + Sync>>;

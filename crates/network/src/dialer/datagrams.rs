@@ -20,8 +20,8 @@ pub(crate) const DATAGRAM_MAX: usize = 65_535;
 /// How many bytes of datagrams wait in each direction: a few of the largest.
 const BUFFER_BYTES: usize = 4 * DATAGRAM_MAX;
 
-/// Opens a way to what is meant, for a client at that source. Also gives the endpoint of the service that was chosen: the flow ends when the service
-/// has the endpoint no more.
+/// Opens a datagram channel to a destination, for a client at `source`. Also gives the endpoint of the service that was chosen: the flow ends when
+/// the service has the endpoint no more.
 pub(crate) async fn dial_datagrams(
     plane: &Arc<DataPlane>,
     meant: &Meant,
@@ -96,7 +96,7 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let sending = async {
         loop {
-            // What the other side refuses is lost, as datagrams are.
+            // A refused datagram is lost.
             let _ = socket.send(&read_datagram(&mut from).await?).await;
         }
     };

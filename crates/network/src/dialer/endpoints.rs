@@ -19,14 +19,14 @@ const AFFINITY_SECONDS: u64 = 10_800;
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const SERVICE_NAME_INDEX: &str = "metadata.labels.kubernetes.io/service-name";
 
-/// Where connections go.
+/// The target of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
     /// The pod behind it and its node: its address may be another pod's tomorrow, and with the host's network it is not its own.
     pub(crate) pod: Option<(String, Uid)>,
-    /// Whether it is connected to although it ends: it is known to, and there is no other.
+    /// Whether to connect to a terminating pod, because no other endpoint exists.
     pub(crate) while_ending: WhileEnding,
 }
 
@@ -62,7 +62,7 @@ pub(super) enum Unroutable {
     /// There is no such service.
     #[error("there is no service {0:?}")]
     Service(String),
-    /// It has no such port.
+    /// The Service has no such port.
     #[error("no service port {1} found for service {0:?}")]
     Port(String, u16),
     /// No endpoint is ready.
@@ -73,7 +73,7 @@ pub(super) enum Unroutable {
     LocalEndpoints(String),
 }
 
-/// What is read of a Service.
+/// The fields to read of a Service.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Service {
@@ -178,7 +178,7 @@ pub(crate) struct PortSpec {
 }
 
 impl PortSpec {
-    /// Its protocol; SCTP is none that anything is forwarded by.
+    /// The port's protocol; `None` for SCTP, which Coracle does not forward.
     pub(crate) fn protocol(&self) -> Option<Protocol> {
         match self.protocol.as_deref() {
             None | Some("TCP") => Some(Protocol::Tcp),
@@ -240,7 +240,8 @@ struct TargetRef {
 }
 
 impl SliceEndpoint {
-    /// Whether new connections go there; nothing said is ready. A service that publishes pods before they are ready says that all are.
+    /// Whether new connections go there; an absent condition means ready. A service that publishes pods before they are ready says
+    /// that all are.
     fn is_ready(&self) -> bool {
         self.conditions.ready.unwrap_or(true)
     }
@@ -383,7 +384,7 @@ pub(crate) fn published(view: &View, key: &ObjectKey) -> Vec<Published> {
     slices(view, key).flat_map(|slice| published_in(view, slice)).collect()
 }
 
-/// Those of a slice.
+/// The published endpoints of a slice.
 pub(crate) fn published_in(view: &View, slice: &Arc<Object>) -> Vec<Published> {
     let Some(slice) = view.decode::<Slice>(slice) else { return Vec::new() };
     let port = |port: &PortSpec| Some((port.name().to_owned(), port.port?, port.protocol()?));
@@ -400,7 +401,7 @@ fn named(slice: &Slice, name: &str, protocol: Protocol) -> Option<u16> {
     slice.ports.iter().flatten().find(|port| port.name() == name && port.protocol() == Some(protocol))?.port
 }
 
-/// An endpoint, and what its slice says of it.
+/// An endpoint with its entry in the slice.
 struct Found {
     endpoint: Endpoint,
     said: EndpointAt,
@@ -442,7 +443,7 @@ fn found(view: &View, key: &ObjectKey, port: impl Fn(&Slice) -> Option<u16>) -> 
     found
 }
 
-/// Those that take new connections: the ready ones, or where there are none those that end and serve still.
+/// The endpoints for new connections: the ready ones, or else the terminating ones that still serve.
 fn usable(found: Vec<Found>, fits: impl Fn(&Found) -> bool) -> Vec<Found> {
     let (ready, others): (Vec<Found>, Vec<Found>) =
         found.into_iter().filter(fits).partition(|found| found.said.is_ready());

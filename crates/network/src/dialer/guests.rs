@@ -1,4 +1,4 @@
-//! What sockets of guests ask beside connections: ways for datagrams, and addresses of names. And where no pod gets to.
+//! Datagram channels and name lookups for guests, and the addresses that no pod may reach.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::names::Name;
 use super::{End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, meaning, no_such_host, node_of, own_address};
 use crate::DataPlane;
 
-/// Where clouds tell a machine its credentials, beside the addresses of the link.
+/// The addresses of cloud metadata services, besides the link-local ones.
 const METADATA: [IpAddr; 3] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
@@ -21,14 +21,14 @@ const METADATA: [IpAddr; 3] = [
 /// Why a pod does not get there.
 pub(super) const UNREACHABLE: &str = "it is the machine's own, and no pod's";
 
-/// An address as it is meant: one of version 4 may be written as one of version 6, and the unspecified address is the pod's own.
+/// Normalizes an address. An IPv4-mapped address becomes IPv4, and the unspecified address means the pod itself.
 pub(super) fn plain(address: IpAddr) -> IpAddr {
     let address = address.to_canonical();
     if address.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address }
 }
 
-/// Whether a pod gets to an address outside of the cluster. What answers to the machine alone is not among them: its loopback, and the
-/// link's own addresses, where clouds tell it its credentials.
+/// Whether a pod may reach an outside address. That excludes the machine's loopback, and link-local addresses, where clouds serve
+/// credentials.
 pub(super) fn is_reachable(address: IpAddr) -> bool {
     let address = plain(address);
     let is_of_link = match address {
@@ -72,8 +72,7 @@ pub async fn datagrams_from_pod(
     Ok(dial_datagrams(plane, &meant, source).await?.0)
 }
 
-/// The addresses of a name as a guest's resolver sees it: a service's own, those of a headless one's ready pods, and those of a name
-/// outside, except for those that no pod gets to.
+/// Resolves a name for a guest: to a Service's address, a headless Service's ready pods, or the reachable addresses of an outside name.
 ///
 /// # Errors
 ///

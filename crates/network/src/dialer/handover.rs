@@ -1,7 +1,7 @@
 //! A connection to a service that outlives its endpoint: when a pod ends, its connections that wait for nothing go to another.
 //!
-//! An endpoint that ends says [`Drained`] when it has begun nothing of what was sent since the last byte that it answered.
-//! These bytes are kept here, so another endpoint gets them. Nothing is ever sent twice to endpoints that may have acted on it.
+//! An ending endpoint reports [`Drained`] if it has not begun the bytes sent since its last response. These bytes are kept
+//! here, so another endpoint gets them. Nothing is ever sent twice to endpoints that may have acted on it.
 
 use std::io;
 use std::pin::Pin;
@@ -23,7 +23,7 @@ pub(super) struct ServiceStream {
     stream: ByteStream,
     step: Step,
     redial: Redial,
-    /// What was sent since the last byte that was received; `None` when it was too much.
+    /// The bytes sent since the last received byte; `None` if they exceeded the bound.
     kept: Option<Vec<u8>>,
     /// Whether nothing more will be sent.
     closed: bool,
@@ -37,12 +37,12 @@ enum Step {
     /// The endpoint is gone and nothing is unanswered: the next is dialed when there is something to send.
     Parked,
     Dialing(Connecting),
-    /// What was kept is sent again, from here on.
+    /// Sends the kept bytes again, from this offset.
     Resending(usize),
 }
 
 impl ServiceStream {
-    /// Of a connection to the first endpoint, and the way to the next ones.
+    /// Wraps a connection to the first endpoint, with a way to dial the next ones.
     pub(super) fn new(stream: ByteStream, redial: Redial) -> Self {
         let (kept, waiting) = (Some(Vec::new()), Vec::new());
         Self { stream, step: Step::Connected, redial, kept, closed: false, handovers: 0, waiting }

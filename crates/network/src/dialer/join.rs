@@ -14,11 +14,11 @@ use super::{PodPort, Protocol, Reached, ServicePort, reach, runtime_of, service_
 use crate::DataPlane;
 use crate::carry::both_ways;
 
-/// What is read at once of a client that waits for its next endpoint.
+/// The read size for a client that waits for its next endpoint.
 const READ: usize = 8 << 10;
 
-/// Joins a client with a port of a service until both have ended; each way ends by itself. When the endpoint ends before it has begun with
-/// what was sent, another takes over.
+/// Joins a client with a port of a service until both have ended; each way ends by itself. When the endpoint ends before it begins the
+/// request, another takes over.
 pub(crate) async fn join_service(
     plane: &Arc<DataPlane>,
     to: ServicePort,

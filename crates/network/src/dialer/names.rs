@@ -1,4 +1,4 @@
-//! What a name means to a pod: the cluster's DNS, answered from the view.
+//! Resolves names for a pod: the cluster's DNS, answered from the view.
 //!
 //! The rules are those of Kubernetes' DNS specification and of the search list in a pod's resolv.conf
 //! (`<namespace>.svc.cluster.local svc.cluster.local cluster.local`).
@@ -16,7 +16,7 @@ use crate::dns::names::{CLUSTER_DOMAIN, Subject, subject};
 /// How many external names may lead to one another.
 const ALIASES_MAX: usize = 8;
 
-/// What a name means.
+/// The target of a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Name {
     /// An address.
@@ -59,7 +59,7 @@ fn hosts(pod: &Value, name: &str) -> Option<IpAddr> {
     if is_own { pod["status"]["podIP"].as_str()?.parse().ok() } else { None }
 }
 
-/// What a pod of a namespace means by a name.
+/// Resolves a name for a pod of this namespace.
 pub(super) fn look_up(view: &View, namespace: &str, name: &str) -> Name {
     let name = name.trim_matches(['[', ']']).to_lowercase();
     if let Ok(address) = name.parse() {

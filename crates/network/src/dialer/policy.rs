@@ -1,7 +1,7 @@
 //! NetworkPolicies: whether one end may open a connection to another, by the policies of a view. It opens nothing.
 //!
-//! A pod that no policy selects takes and opens any connection; one that a policy selects only what a rule of any such policy allows. What
-//! comes from a node itself is always let in, as in Kubernetes.
+//! A pod that no policy selects accepts and opens any connection. A selected pod needs a rule of one of its policies. Traffic from a node
+//! is always allowed, as in Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,7 +18,7 @@ use super::Protocol;
 /// One end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// A node, or the program itself on behalf of a user whom the API server has let in.
+    /// A node, or the program itself on behalf of an authorized API user.
     Node,
     /// A pod.
     Pod(Uid),
@@ -245,10 +245,10 @@ impl Asked<'_> {
     }
 }
 
-/// What a rule lets through, in numbers: from or to these addresses, at these ports.
+/// The addresses and ports that a rule allows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Opening {
-    /// Single addresses, and ranges with what is left out of them; `None`: any.
+    /// Single addresses, and ranges with their exceptions; `None`: any.
     pub(crate) peers: Option<(BTreeSet<Ipv4Addr>, Vec<Except>)>,
     /// First and last ports; `None`: any, of any protocol.
     pub(crate) ports: Option<Vec<(Protocol, u16, u16)>>,
@@ -257,7 +257,7 @@ pub(crate) struct Opening {
 /// A range in CIDR notation, without these ranges.
 pub(crate) type Except = (String, Vec<String>);
 
-/// What may come in (`ingress`) or go out (`egress`) of a pod; `None`: no policy is about that, and everything may.
+/// The allowed `ingress` or `egress` of a pod. `None`: no policy covers the direction, so all traffic is allowed.
 pub(crate) fn openings(view: &View, pod: &Arc<Object>, direction: &str) -> Option<Vec<Opening>> {
     let value = view.decode::<Value>(pod)?;
     let own = Seen { object: pod, value };

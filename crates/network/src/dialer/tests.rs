@@ -105,7 +105,7 @@ fn to(namespace: &str, service: &str, port: u16) -> ServicePort {
     ServicePort { service, port, protocol: Protocol::Tcp, peer: "me".into(), via: Via::Anyhow, from: End::Node }
 }
 
-/// What the other end of a new connection to `web` says.
+/// The greeting of the pod behind a new connection to `web`.
 async fn reached(plane: &Arc<DataPlane>) -> String {
     match dial_service(plane, to("shop", "web", 80)).await {
         Ok(stream) => {

@@ -16,7 +16,7 @@ const TURNS_MAX: usize = 10_000;
 /// How many clients' endpoints are remembered; beyond, those whose time is over are forgotten, and all if none is.
 const CLIENTS_MAX: usize = 65_536;
 
-/// What a member remembers of its connections to services: the next endpoint of each, and the clients that stay with theirs.
+/// A member's load-balancing state: each Service's next endpoint, and the clients with session affinity.
 #[derive(Debug, Default)]
 pub struct Turns {
     turns: Mutex<BTreeMap<ObjectKey, usize>>,

@@ -6,7 +6,7 @@ use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder};
 
 /// The largest answer over UDP to a client that does not say how much it can take (RFC 1035).
 const UDP_MAX: u16 = 512;
-/// The largest over UDP at all: what no link has to take apart (the DNS flag day of 2020).
+/// The largest UDP answer that needs no fragmentation (DNS flag day 2020).
 const UDP_EDNS_MAX: u16 = 1232;
 /// The bytes of a header: a shorter packet is no question.
 const HEADER_BYTES: usize = 12;
@@ -28,14 +28,14 @@ pub(crate) struct Question {
     bytes_max: u16,
 }
 
-/// What becomes of a packet.
+/// The result of parsing a packet.
 #[derive(Debug)]
 pub(crate) enum Read {
-    /// It asks something.
+    /// A valid query.
     Question(Box<Question>),
     /// It is answered at once, with these bytes.
     Reply(Vec<u8>),
-    /// It is none of ours: no answer, lest two servers talk to each other for ever.
+    /// The packet is no query. Answering could make two servers talk to each other for ever.
     Drop,
 }
 
@@ -92,7 +92,7 @@ fn edns() -> Edns {
     edns
 }
 
-/// What a question is answered with.
+/// The reply to a query.
 #[derive(Debug, Default)]
 pub(crate) struct Reply {
     pub(crate) code: ResponseCode,
@@ -103,7 +103,7 @@ pub(crate) struct Reply {
 }
 
 impl Question {
-    /// The answer as bytes; what does not fit is left out, and the answer says so.
+    /// The encoded answer. One that does not fit is marked as truncated.
     pub(crate) fn reply(&self, reply: Reply) -> Option<Vec<u8>> {
         let mut message = Message::new(self.id, MessageType::Response, OpCode::Query);
         message.metadata.recursion_desired = self.recursion_desired;
@@ -121,7 +121,7 @@ impl Question {
         if !is_truncated(&whole) || message.additionals.is_empty() {
             return Some(whole);
         }
-        // What is only helpful goes first: without it the answer may be whole.
+        // Drop the additional records first: without it the answer may be whole.
         message.additionals.clear();
         self.encode(&message)
     }

@@ -1,4 +1,4 @@
-//! What the names of the cluster's domain are about, by their form alone. It looks nothing up.
+//! Classifies the names of the cluster's domain by their form alone. It looks nothing up.
 //!
 //! The forms are those of Kubernetes' DNS specification, version 1.1.0, and the dashed addresses that CoreDNS has for endpoints without
 //! a hostname.
@@ -13,7 +13,7 @@ use crate::dialer::Protocol;
 /// The domain of the cluster's names.
 pub(crate) const CLUSTER_DOMAIN: &str = "cluster.local";
 
-/// What a name of the cluster's domain is about.
+/// The subject of a name in the cluster's domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     /// The domain itself.
@@ -32,11 +32,11 @@ pub(crate) enum Subject {
     Endpoint(ObjectKey, String),
     /// A pod of a namespace, by its dashed address.
     Pod(String, IpAddr),
-    /// No form that anything has.
+    /// The name has no known form.
     Nothing,
 }
 
-/// What a whole name is about: lower case, without the dot at its end. `None` outside the cluster's domain.
+/// The subject of a full name, given in lower case without the final dot. `None` outside the cluster's domain.
 pub(crate) fn subject(name: &str) -> Option<Subject> {
     let rest = name.strip_suffix(CLUSTER_DOMAIN)?;
     if rest.is_empty() {

@@ -87,7 +87,7 @@ pub(crate) async fn serve_datagrams(plane: Arc<DataPlane>, socket: Arc<UdpSocket
             received = socket.recv_from(&mut buffer) => received,
             () = closed.cancelled() => return,
         };
-        // An answer that a client refused comes back as an error; it is none of the server's.
+        // An answer that a client refused comes back as an error; the server ignores it.
         let Ok((length, client)) = received else { continue };
         match answer_at_once(&plane, &buffer[..length], Transport::Udp) {
             // Where there is no room to send it, it is lost like any datagram.

@@ -1,4 +1,4 @@
-//! Names that are none of the cluster's: the machine's own resolvers are asked, and what they say is kept for a while.
+//! Forwards outside names to the machine's resolvers, and caches the answers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ use crate::Range;
 
 /// How many answers are kept.
 const CACHE_MAX: u64 = 10_000;
-/// For how long at most, whatever an answer says.
+/// The longest time in the cache, regardless of the TTL.
 const KEPT_MAX: Duration = Duration::from_secs(30);
 /// How many questions are asked at a time; beyond, a question fails at once, lest a flood here is one there.
 const QUESTIONS_MAX: usize = 512;
@@ -27,12 +27,12 @@ const ATTEMPTS: usize = 2;
 
 /// The resolvers for names outside the cluster, and the answers that they gave last.
 pub struct Upstream {
-    /// Those that were given; empty: the machine's.
+    /// The configured resolvers; empty: the machine's.
     given: Vec<SocketAddr>,
     /// The addresses of the cluster's Services: where the machine's resolver is the cluster's DNS, the DNS must not ask itself.
     own: Range,
     resolver: OnceLock<Option<TokioResolver>>,
-    /// What they said. It is not the resolver's own cache, because it is looked into before a question takes its place among the others.
+    /// The cached answers. The cache is separate from the resolver's, so that a hit needs no query slot.
     known: ResponseCache,
     permits: Semaphore,
 }

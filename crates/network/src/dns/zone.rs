@@ -1,5 +1,4 @@
-//! The cluster's zone: what a question about a name of its is answered with, out of a view. A pure function, and all that Kubernetes'
-//! DNS specification asks for.
+//! The cluster's zone, which answers queries from a view. A pure function, and all that Kubernetes' DNS specification asks for.
 
 use std::net::IpAddr;
 
@@ -27,7 +26,7 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub(crate) struct Answer {
     pub(crate) answers: Vec<Record>,
     pub(crate) additionals: Vec<Record>,
-    /// What the zone leaves to the world, after the aliases among the answers.
+    /// The name that upstream resolvers must answer, after the aliases among the answers.
     pub(crate) elsewhere: Option<Name>,
     /// Whether the name does not exist.
     pub(crate) no_name: bool,
@@ -152,7 +151,7 @@ fn alias(view: &View, owner: &Name, kind: RecordType, other: &str, aliases: usiz
     }
     let mut rest = follow(view, &target, kind, aliases + 1);
     rest.answers.insert(0, alias);
-    // The name that was asked for is there, whatever it stands for.
+    // The queried name exists, even if its alias target does not.
     rest.no_name = false;
     rest
 }

@@ -1,7 +1,7 @@
-//! NetworkPolicies for what never comes to the Dialer: containers of one bridge among themselves, and from containers to the outside and
-//! back. The rules of the policies, as rules of the table.
+//! NetworkPolicies for traffic that bypasses the Dialer: containers of one bridge among themselves, and from containers to the outside
+//! and back. The rules of the policies, as rules of the table.
 //!
-//! Where they cannot be kept, the policies are told so in Events.
+//! If the node cannot install them, the policies get Events.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -28,12 +28,12 @@ const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fence {
     address: Ipv4Addr,
-    /// What may come in, and go out; `None`: anything.
+    /// The allowed ingress and egress; `None`: all traffic.
     ingress: Option<Vec<Opening>>,
     egress: Option<Vec<Opening>>,
 }
 
-/// What fences are made of, for looking whether it has changed.
+/// The revisions that the fences depend on.
 pub(super) fn changes(view: &View) -> [Revision; 3] {
     if view.count(&NETWORK_POLICIES, None) == 0 {
         return [view.last_change(&NETWORK_POLICIES), Revision(0), Revision(0)];

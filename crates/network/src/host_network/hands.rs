@@ -1,7 +1,7 @@
 //! Changes of the host's network: this process makes them where it has the privilege, and else asks a helper.
 //!
 //! The same code does the work in both cases ([`Work`]). A helper reads orders from its input and answers each on its output. It ends with
-//! its input, and then takes away what it has made: so nothing is left behind a process that was killed.
+//! its input, and then removes its changes: so nothing is left behind a process that was killed.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -28,7 +28,7 @@ use super::tracking::Tracking;
 use super::{lock, tools};
 use crate::Range;
 
-/// How long a helper may take until it says what it is, and until it has ended.
+/// How long a helper may take to greet, and to exit.
 const START_WAIT: Duration = Duration::from_secs(20);
 const END_WAIT: Duration = Duration::from_secs(5);
 /// How long an order may take: a table with many policies takes the kernel a while.
@@ -43,7 +43,7 @@ const MESSAGE_MAX: u64 = 64 << 20;
 const LOCK_TRIES: u32 = 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is to be done with the host's network.
+/// An operation on the host's network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Order {
     /// Replace the table by this text.
@@ -56,7 +56,7 @@ pub(super) enum Order {
     Lead(Range),
     /// Lead it no more.
     Leave(Range),
-    /// Say whom a client meant whose datagram was redirected.
+    /// Look up the original destination of a redirected datagram.
     Meant { client: SocketAddrV4, redirected_to: SocketAddrV4 },
 }
 
@@ -127,7 +127,7 @@ impl Hands {
     ///
     /// # Errors
     ///
-    /// Why nobody can, as a sentence.
+    /// A message that says why the network cannot be changed.
     pub async fn ready(&self) -> Result<(), String> {
         let (false, Some(helpers)) = (self.own, &self.helpers) else {
             return self.missing().map_or(Ok(()), Err);
@@ -163,7 +163,7 @@ impl Hands {
         answered.await.map_err(|_| gone())?.map_err(io::Error::other)
     }
 
-    /// Whom a client meant whose datagram was redirected.
+    /// The original destination of a redirected datagram.
     pub(super) async fn meant_by(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
         if self.own {
             return self.work.meant_by(client, redirected_to);
@@ -202,7 +202,7 @@ impl Helper {
     }
 }
 
-/// Hands orders to a helper, one after the other, until nobody has any more or the helper has ended.
+/// Hands orders to a helper, one after the other, until the queue closes or the helper has ended.
 async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc::Receiver<Asked>) {
     loop {
         let next = tokio::select! {
@@ -229,7 +229,7 @@ async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc
     }
 }
 
-/// Where a process is, and what it may do there: the first that a helper says.
+/// A process's machine, network namespace and privilege. A helper sends this first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {
     /// The boot of the kernel.
@@ -255,11 +255,11 @@ impl Place {
     }
 }
 
-/// What a helper does: it carries out orders until its input ends, until it is asked to end, or until it has heard nothing for a minute.
+/// Runs a helper. It executes orders until its input ends, it is asked to stop, or it gets no order for a minute.
 ///
 /// # Errors
 ///
-/// When its input has something else than orders, or nobody reads its output.
+/// When the input is not a valid order, or the output is closed.
 pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut input = BufReader::new(input);
     let mut terminated = signal(SignalKind::terminate())?;
@@ -290,7 +290,7 @@ pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + U
     ended
 }
 
-/// What is there by a helper's orders.
+/// The changes that a helper's orders have made.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Made {
     table: bool,
@@ -298,7 +298,7 @@ struct Made {
 }
 
 impl Made {
-    /// Remembers what an order makes, whether or not all of it succeeds.
+    /// Remembers an order's changes, whether or not all of it succeeds.
     fn follow(&mut self, order: &Order) {
         match order {
             Order::Apply(_) => self.table = true,

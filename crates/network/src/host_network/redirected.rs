@@ -1,5 +1,4 @@
-//! What the table redirects here: connections and datagrams of the host and its containers into the cluster, with the addresses that they
-//! were meant for.
+//! Receives the connections and datagrams that the table redirects from the host and its containers, with their original destinations.
 
 use std::io;
 use std::io::IoSliceMut;
@@ -55,7 +54,7 @@ impl Sockets {
         Ok((self.connections.local_addr()?.port(), self.datagrams.local_addr()?.port()))
     }
 
-    /// Takes what comes until it is closed.
+    /// Serves redirected traffic until `closed`.
     pub(super) async fn serve(self, plane: Arc<DataPlane>, hands: Arc<Hands>, closed: CancellationToken) {
         let connections = accept(&plane, &self.connections, &closed);
         let datagrams = receive(&plane, &self.datagrams, &hands, &closed);

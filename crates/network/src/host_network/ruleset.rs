@@ -1,7 +1,6 @@
-//! The rules of the one nftables table, as text for `nft -f`: what leads into the cluster is redirected to this process. It runs nothing.
+//! The rules of the one nftables table, as text for `nft -f`: traffic for the cluster is redirected to this process. It runs nothing.
 //!
-//! Nothing outside the table is named, so nothing of others is touched. What comes from other machines is left alone: only the host itself
-//! and its containers are led into the cluster.
+//! The rules name nothing outside the table. They redirect only the host and its containers, never traffic from other machines.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -15,7 +14,7 @@ pub(crate) const TABLE: &str = "coracle";
 const NAT_PREROUTING: i32 = -105;
 const NAT_OUTPUT: i32 = -105;
 
-/// What is redirected where.
+/// The ranges to redirect, and their target ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     /// The ranges of services and pods.
@@ -26,7 +25,7 @@ pub(crate) struct Plan {
     pub(crate) bridges: Vec<Range>,
     /// The ranges of containers of other clusters on this host: none of ours, and led nowhere.
     pub(crate) neighbours: Vec<Range>,
-    /// What containers may do among themselves and with the outside.
+    /// The policies between containers, and between them and the outside.
     pub(crate) fences: Vec<Fence>,
     /// The port of this process that takes connections.
     pub(crate) tcp: u16,

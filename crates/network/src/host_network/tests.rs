@@ -1,4 +1,4 @@
-//! What the rules are made of, over the view of a store. The rules themselves are tried end to end.
+//! The inputs of the rules, over the view of a store. The rules themselves are tried end to end.
 
 use super::*;
 use crate::testing::view_of;

@@ -1,7 +1,7 @@
 //! The programs that change the host's network: `nft` for the table, `ip` for the routes. One of either is ours, and nothing else is named.
 //!
-//! The programs rather than netlink: the kernel takes a whole file of rules or none of it, and an administrator reads the same text with
-//! the same program.
+//! The programs rather than netlink are used. The kernel takes a whole file of rules or none of it, and an administrator reads the same
+//! text with the same program.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use crate::Range;
 
 /// The protocol number that our routes have, by which they are told from others' (none of `/etc/iproute2/rt_protos`).
 const ROUTE_PROTOCOL: &str = "67";
-/// What the names of nodes' bridges begin with; their first address follows in eight hexadecimal digits (`runtime-docker`).
+/// The name prefix of nodes' bridges; their first address follows in eight hexadecimal digits (`runtime-docker`).
 const BRIDGE: &str = "coracle";
 /// Where system tools are.
 const SYSTEM_FOLDERS: [&str; 2] = ["/usr/sbin", "/sbin"];
@@ -72,7 +72,7 @@ pub(super) async fn remove() -> io::Result<()> {
     run("nft", &["delete", "table", "inet", TABLE], None).await.map(drop)
 }
 
-/// Leads a range to this host, so that what it sends there has a way; it sends as itself, not as the address that it asks for.
+/// Adds a local route for a range. The host sends from its own address, not from the destination address.
 pub(super) async fn add_route(range: Range) -> io::Result<()> {
     change_route("replace", range, &["src", "127.0.0.1"]).await
 }

@@ -1,4 +1,4 @@
-//! What the kernel's connection tracking knows of redirected datagrams: where they were meant to go. Sockets tell that of connections only.
+//! Asks the kernel's connection tracking for the original destination of redirected datagrams. Sockets tell that of connections only.
 //!
 //! One message of `ctnetlink` asks for the entry whose answers go from here to the client; the kernel answers at once.
 

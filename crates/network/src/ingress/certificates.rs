@@ -25,7 +25,7 @@ pub(super) struct Certificates {
 #[derive(Debug, Default)]
 struct State {
     hosts: BTreeMap<String, Arc<CertifiedKey>>,
-    /// What was read of each Secret, at which revision.
+    /// The parsed certificate of each Secret, with its revision.
     read: BTreeMap<ObjectKey, (coracle_api::Revision, Option<Arc<CertifiedKey>>)>,
 }
 

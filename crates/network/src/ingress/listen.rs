@@ -1,4 +1,4 @@
-//! The sockets of Ingresses: HTTP/1.1 and HTTP/2, in the clear and over TLS, with bounds on what a stranger can hold open.
+//! The sockets of Ingresses: HTTP/1.1 and HTTP/2, in the clear and over TLS, with bounds on untrusted connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -71,7 +71,7 @@ async fn requests(
     client: Client,
     closed: &CancellationToken,
 ) {
-    // Those that switch protocols leave the connection's own task, and hold its place all the same.
+    // Requests that switch protocols leave the connection's own task, and hold its place all the same.
     let switched = Switched { running: TaskTracker::new(), closed: closed.clone() };
     let service = service_fn(|request: http::Request<Incoming>| {
         let (shared, switched) = (Arc::clone(shared), switched.clone());

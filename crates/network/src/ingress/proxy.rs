@@ -115,7 +115,7 @@ fn service_port(plane: &DataPlane, target: &Target, client: IpAddr) -> Result<Se
     Ok(ServicePort { service, port, protocol: Protocol::Tcp, peer: client.to_string(), via: Via::Anyhow, from })
 }
 
-/// The request as the backend gets it. `X-Forwarded-*` name the client and what it asked for, whatever the client said there.
+/// The request as the backend gets it. `X-Forwarded-*` describe the client and its request, and replace the client's own values.
 fn forwarded(
     request: Request<Body>,
     client: Client,

@@ -100,7 +100,7 @@ struct Route {
     target: Target,
 }
 
-/// What an Ingress lacks.
+/// A fault of an Ingress.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fault {
     pub(crate) ingress: ObjectKey,
@@ -119,12 +119,12 @@ pub(crate) struct Routes {
     pub(crate) secrets: BTreeMap<String, ObjectKey>,
     /// The Ingresses that are served.
     pub(crate) ingresses: Vec<ObjectKey>,
-    /// What they lack.
+    /// The faults of the Ingresses.
     pub(crate) faults: BTreeSet<Fault>,
 }
 
 impl Routes {
-    /// Those of a view.
+    /// The routes of a view.
     pub(crate) fn of(view: &View) -> Self {
         let classes: BTreeSet<String> = view
             .list(&INGRESS_CLASSES, None)
@@ -133,7 +133,7 @@ impl Routes {
             .collect();
         let mut all: Vec<_> =
             view.list(&INGRESSES, None).filter(|o| o.metadata().deletion_timestamp.is_none()).collect();
-        // Of two that want the same the older has it.
+        // The older of two conflicting Ingresses wins.
         all.sort_by_key(|object| (object.metadata().creation_timestamp, object.key().clone()));
         let mut routes = Self::default();
         for object in all {
@@ -167,7 +167,7 @@ impl Routes {
         let paths = || spec.rules.iter().flatten().filter_map(|rule| rule.http.as_ref()?.paths.as_ref()).flatten();
         let mut expressions = Vec::new();
         for rule in paths().filter(|rule| !matches!(rule.path_type.as_deref(), Some("Exact" | "Prefix"))) {
-            // Other controllers read these as regular expressions; a user who moves here should hear that this one does not.
+            // Other controllers read these as regular expressions; a migrating user should learn that this one does not.
             let path = rule.path.as_deref().unwrap_or_default();
             if path.contains(['(', ')', '[', ']', '{', '}', '*', '+', '?', '|', '^', '$', '\\']) {
                 let message = format!(

@@ -22,7 +22,7 @@ use crate::dialer::{self, DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram
 const FLOWS_MAX: usize = 4096;
 /// How many datagrams of a client wait for its endpoint; more are lost.
 const WAITING_MAX: usize = 64;
-/// A flow ends when nothing went either way for this long: what Linux' connection tracking gives a stream of datagrams.
+/// A flow ends after this idle time, like a UDP stream in Linux's connection tracking.
 const IDLE_MAX: Duration = Duration::from_mins(2);
 
 /// The two ends of a flow: the client, and the address that it sent to.
@@ -46,13 +46,13 @@ impl Flows {
     pub(crate) fn pass(&self, ends: &Ends, datagram: &Bytes) -> bool {
         let flows = self.0.lock().expect("nothing panics while it holds the lock");
         match flows.get(ends) {
-            // One that waits for its endpoint and is full loses what comes.
+            // A flow with a full queue drops the datagram.
             Some(flow) => !matches!(flow.try_send(datagram.clone()), Err(mpsc::error::TrySendError::Closed(_))),
             None => false,
         }
     }
 
-    /// Begins a flow to what is meant with its first datagram.
+    /// Begins a flow to a destination with its first datagram.
     pub(crate) fn begin(&self, plane: &Arc<DataPlane>, flow: Flow, first: Bytes, closed: &CancellationToken) {
         let Flow { ends, to, socket } = flow;
         let plane = Arc::clone(plane);
@@ -125,7 +125,7 @@ async fn carry(
                     None => return Ok(()),
                 },
                 Some(answer) = answered.recv() => {
-                    // What a client does not take is lost.
+                    // A failed send loses the datagram.
                     let _ = socket.send_to(&answer, client).await;
                 }
                 () = idle => return Ok(()),
@@ -159,7 +159,7 @@ pub async fn receive(socket: &UdpSocket, flows: &Flows, closed: &CancellationTok
             received = socket.recv_from(&mut buffer) => received,
             () = closed.cancelled() => return,
         };
-        // An answer that a client refused comes back as an error; it is none of the port's.
+        // An answer that a client refused comes back as an error; the port ignores it.
         let Ok((length, client)) = received else { continue };
         let datagram = Bytes::copy_from_slice(&buffer[..length]);
         if !flows.pass(&(client, own), &datagram) {

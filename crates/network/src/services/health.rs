@@ -1,4 +1,4 @@
-//! The health check node port of a service whose external traffic stays on the node: a load balancer asks there whether to send traffic to this node.
+//! The health check node port of a service whose external traffic stays on the node. A load balancer asks there whether to send traffic to this node.
 
 use std::sync::Arc;
 use std::time::Duration;

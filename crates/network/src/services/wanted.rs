@@ -1,4 +1,4 @@
-//! Which ports the Services of a view want open on this machine, and what is behind each. It opens none.
+//! Which ports the Services of a view want open on this machine, and the target of each. It opens none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    /// What it is called in a sentence.
+    /// The name in messages.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::NodePort => "node port",
@@ -43,7 +43,7 @@ impl Purpose {
     }
 }
 
-/// What is behind a port.
+/// The target of a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Behind {
     pub(super) service: ObjectKey,
@@ -64,8 +64,7 @@ pub(super) struct Wanted {
     pub(super) crowded_out: BTreeSet<ObjectKey>,
 }
 
-/// What all services want, on an address that node ports are opened at, of a machine with these addresses.
-/// At most `room` ports are wanted.
+/// The ports that all Services want, given the node-port address and the machine's addresses. At most `room` ports are wanted.
 pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>, room: usize) -> Wanted {
     let mut wishes = Vec::new();
     for object in view.list(&SERVICES, None) {
@@ -73,7 +72,7 @@ pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>, room:
             continue;
         }
         let Some(service) = view.decode::<Service>(object) else { continue };
-        // Of two that are as old by the second, the one with a balancer's address was first.
+        // Between two Services of the same second, the one with a balancer's address wins.
         let age = (object.metadata().creation_timestamp, !service.is_balanced(), object.key().clone());
         let of_service = wishes_of(object.key(), &service, address, own);
         wishes.extend(of_service.into_iter().map(|(door, behind)| ((behind.purpose, age.clone()), door, behind)));

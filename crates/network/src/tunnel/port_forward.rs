@@ -1,7 +1,7 @@
 //! Port-forwards: connections of a client's machine, carried to ports of a pod.
 //!
-//! Three ways lead here: SPDY/3.1 inside a WebSocket (kubectl from 1.31 on), SPDY/3.1 by itself (kubectl before), and numbered
-//! channels in a WebSocket, for which the query names the ports (kube-rs, the Python client).
+//! Three transports lead here. kubectl speaks SPDY/3.1, from 1.31 on inside a WebSocket. Other clients (kube-rs, Python) use
+//! numbered WebSocket channels and name the ports in the query.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -27,10 +27,10 @@ use crate::DataPlane;
 use crate::dialer::{self, PodPort, Protocol};
 
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
-/// What is spoken in a WebSocket; a client that names nothing speaks the second.
+/// The WebSocket subprotocols; a client that names nothing speaks the second.
 const WEBSOCKET_PROTOCOLS: [&str; 4] =
     [SPDY_IN_WEBSOCKET, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "portforward.k8s.io"];
-/// What a session over SPDY says it is about.
+/// The stream protocol of a SPDY session.
 const STREAM_PROTOCOL: &str = "portforward.k8s.io";
 /// How many connections one session carries at a time.
 const CONNECTIONS_MAX: usize = 512;
@@ -87,7 +87,7 @@ pub fn respond(
     }
 }
 
-/// The two streams of one connection: its bytes, and what goes wrong with it.
+/// The two streams of one connection: data and errors.
 #[derive(Debug, Default)]
 struct Request {
     port: u16,
@@ -98,7 +98,7 @@ struct Request {
 /// A connection that is carried.
 #[derive(Debug)]
 struct Connection {
-    /// To the pod; `None` when the client has said its last.
+    /// To the pod; `None` when the client has closed its side.
     pieces: Option<mpsc::Sender<Bytes>>,
     task: Option<AbortHandle>,
     /// Where the pieces come out, until there is a task that takes them.
@@ -124,7 +124,7 @@ impl Session {
         Self { target, outgoing, encoder: Encoder::default(), requests, connections, tasks: JoinSet::new() }
     }
 
-    /// Until the client goes; its connections end with it.
+    /// Runs until the client leaves; its connections end with it.
     async fn run(mut self, mut incoming: impl Stream<Item = Bytes> + Unpin) {
         let mut decoder = Decoder::default();
         loop {
@@ -229,7 +229,7 @@ impl Session {
 }
 
 impl Target {
-    /// What a client is told of a connection that failed, in the kubelet's words.
+    /// The client's message for a failed connection, in the kubelet's words.
     fn failure(&self, port: u16, why: &str) -> String {
         format!("error forwarding port {port} to pod {}, uid {}: {why}", self.name, self.uid)
     }
@@ -252,7 +252,7 @@ async fn carry(
     let there = async {
         while let Some(piece) = pieces.recv().await {
             if writer.write_all(&piece).await.is_err() {
-                return; // what the pod still says decides
+                return; // the pod's remaining output decides
             }
         }
         let _ = writer.shutdown().await;
@@ -280,7 +280,7 @@ async fn carry(
     back.await
 }
 
-/// A session over numbered channels: two for each port of the query, one for its bytes and one for what goes wrong.
+/// A session over numbered channels: two for each port of the query, one for its bytes and one for errors.
 async fn channels(
     target: Arc<Target>,
     ports: Vec<u16>,

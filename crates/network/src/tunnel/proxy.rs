@@ -24,11 +24,11 @@ use crate::DataPlane;
 use crate::carry::one_way;
 use crate::dialer::{self, PodPort, Protocol, ServicePort};
 
-/// How many parts a path has before what is passed on: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
+/// How many parts a path has before the proxied part: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
 const OWN_PARTS: usize = 7;
 /// How long a target may take for its TLS handshake, as in Kubernetes.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
-/// How long one end of a connection that has switched protocols may go on after the other end has said its last.
+/// How long one end of a connection that has switched protocols may go on after the other end has closed its side.
 const HALF_WAIT: Duration = Duration::from_secs(10);
 /// Headers of one connection (RFC 9110, 7.6.1), beside those that `Connection` names.
 const HOP_BY_HOP: [&str; 8] = [
@@ -42,7 +42,7 @@ const HOP_BY_HOP: [&str; 8] = [
     "upgrade",
 ];
 const FORWARDED_FOR: &str = "x-forwarded-for";
-/// Headers by which a target would let pages of other sites read what the API server answers.
+/// Headers by which a target would let pages of other sites read the API server's responses.
 const CROSS_ORIGIN: [&str; 4] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
@@ -78,7 +78,7 @@ pub fn is_proxy(path: &str) -> bool {
         && parts.nth(1) == Some("proxy")
 }
 
-/// Passes a request on and answers with what comes back. `parts` are those of the client's request.
+/// Proxies a request and returns the response. `parts` are those of the client's request.
 ///
 /// A redirection is the client's to follow. One that stays with the target leads back here.
 ///
@@ -167,8 +167,8 @@ pub(crate) async fn send(
     sender.send_request(request).await.map_err(failed)
 }
 
-/// Carries what two ends say to each other after both have switched protocols. An end that does not close after the other one did would hold
-/// the connection for ever, so it has a limited time.
+/// Copies between two connections after both have switched protocols. An end that does not close after the other one did would hold the
+/// connection for ever, so it has a limited time.
 pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
     let (Ok(one), Ok(other)) = (one.await, other.await) else { return };
     let (mut from_one, mut to_one) = split_stream(TokioIo::new(one));
@@ -249,7 +249,7 @@ pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get(header::UPGRADE).filter(|_| asks).cloned()
 }
 
-/// The request as it is passed on: without what is between the client and the API server only, its credentials first of all.
+/// The request for the target, without the headers meant for the API server, above all the credentials.
 pub(crate) fn request(
     parts: &Parts,
     rest: &str,

@@ -27,15 +27,15 @@ use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
 use super::upgrade::{self, Coding, Incoming, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
 
-/// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the first version. The fifth can say that
-/// standard input is at its end, and from the fourth on the end of the program is told as a `Status`.
+/// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the first version. Version 5 can close
+/// standard input. From version 4 on, a `Status` reports the program's exit.
 const WEBSOCKET_PROTOCOLS: [&str; 5] =
     ["v5.channel.k8s.io", "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io"];
 /// The protocol of streams in SPDY.
 const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 /// How long a client has to open the streams that it asked for.
 const STREAMS_WAIT: Duration = Duration::from_secs(30);
-/// What a client says that closes a channel, before the channel's number.
+/// The byte that closes a channel, followed by the channel's number.
 const CLOSE: u8 = 255;
 
 /// The streams of a session, numbered as the channels are.
@@ -58,7 +58,7 @@ enum LastWord {
 }
 
 impl LastWord {
-    /// That of a protocol for channels in a WebSocket.
+    /// The exit report of a protocol for channels in a WebSocket.
     fn of(protocol: &str) -> Self {
         if protocol.starts_with('v') { Self::Status } else { Self::Failure }
     }
@@ -72,7 +72,7 @@ impl LastWord {
     }
 }
 
-/// What a client says.
+/// A message from the client.
 enum Said {
     Stdin(Bytes),
     StdinEnds,
@@ -86,7 +86,7 @@ pub struct Target {
     pub plane: Arc<DataPlane>,
     /// The pod's node.
     pub node: String,
-    /// The container, and what the client wants there.
+    /// The container and the requested session.
     pub session: SessionSpec,
     /// Dropped when the session ends.
     pub place: Place,
@@ -158,7 +158,7 @@ async fn over_channels(
         message.put_slice(bytes);
         message.freeze()
     };
-    // That the session is open is told by an empty message.
+    // An empty message tells the client that the session is open.
     let first = match wanted {
         Wanted { stdout: true, .. } => Channel::Stdout,
         Wanted { stderr: true, .. } => Channel::Stderr,
@@ -199,7 +199,7 @@ async fn over_spdy(session: Session, wanted: Wanted, outgoing: Outgoing, mut inc
     };
     let of = channels.clone();
     let frame = move |channel: Channel, bytes: &[u8], fin: bool| {
-        // A channel that the client did not open is not written to: there is none for it to be lost on.
+        // Drop the output for a channel that the client did not open.
         of.get(&channel).map_or_else(Bytes::new, |stream| spdy::data(*stream, fin, bytes))
     };
     let by_stream: BTreeMap<u32, Channel> = channels.into_iter().map(|(channel, stream)| (stream, channel)).collect();
@@ -236,7 +236,8 @@ async fn over_spdy(session: Session, wanted: Wanted, outgoing: Outgoing, mut inc
     join(session, Box::pin(said), &outgoing, LastWord::Status, frame).await;
 }
 
-/// Takes the client's streams until all that it asked for are there; also what it said meanwhile. `None`: it goes, or makes no sense.
+/// Accepts the client's streams until all requested ones exist, and returns any early frames. `None`: the client left or broke the
+/// protocol.
 async fn streams(
     wanted: Wanted,
     outgoing: &Outgoing,
@@ -284,7 +285,7 @@ async fn streams(
             }
             Frame::Ping(id) => outgoing.send(spdy::ping(id)).await.ok()?,
             Frame::GoAway => return None,
-            // A client that is quick may have begun; it is bounded by what it sends while it opens five streams.
+            // A quick client may send data while it opens its five streams. The buffer for that is bounded.
             frame if early.len() < PIECES_MAX => early.push(frame),
             _ => return None,
         }
@@ -310,7 +311,7 @@ async fn join(
             )
         };
         let (_, code) = tokio::join!(outputs, exit);
-        // The last word, after everything that the program wrote.
+        // The exit status follows all output of the program.
         let last = frame(Channel::Error, &last_word.tell(code), true);
         if !last.is_empty() {
             let _ = outgoing.send(last).await;
@@ -325,13 +326,13 @@ async fn join(
             biased;
             () = &mut ends => return,
             () = &mut feeds, if !fed => fed = true,
-            // Without a client the program has no reader: what exec began may end.
+            // Without a client the program has no reader: an exec command may end.
             () = &mut hears => return,
         }
     }
 }
 
-/// Brings what the client says to the program, until the client goes.
+/// Passes the client's input to the program until the client leaves.
 async fn hear(mut said: impl Stream<Item = Said> + Unpin, pieces: mpsc::Sender<Bytes>, mut resize: Option<Resize>) {
     let mut pieces = Some(pieces);
     while let Some(said) = said.next().await {
@@ -410,7 +411,7 @@ mod tests {
         assert_eq!(super::status(Err(OpenError("gone".into())))["reason"], "InternalError");
     }
 
-    /// What a client hears last whose program ends so.
+    /// The client's last message for this exit code.
     async fn heard(protocol: &str, code: i32) -> Vec<u8> {
         let exit = Box::pin(std::future::ready(Ok(code)));
         let session = Session { stdin: None, stdout: None, stderr: None, resize: None, exit };

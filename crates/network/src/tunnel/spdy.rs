@@ -41,13 +41,13 @@ fn dictionary() -> Vec<u8> {
     dictionary
 }
 
-/// What a peer sent is not SPDY/3.1, or is more than is taken.
+/// The peer's bytes are not SPDY/3.1, or exceed a bound.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SpdyError {
     /// A control frame of another version.
     #[error("control frame of version {0}")]
     Version(u16),
-    /// A frame that is too short for its type, or too long for anybody.
+    /// A frame that is too short for its type, or longer than the bound.
     #[error("control frame {0} of {1} bytes")]
     Length(u16, usize),
     /// A header block that does not inflate, or is not name and value pairs.
@@ -55,7 +55,7 @@ pub(super) enum SpdyError {
     Headers,
 }
 
-/// What a client says. What needs no answer (settings, window updates, replies) is not told.
+/// A frame from the client. The decoder skips frames that need no answer: settings, window updates and replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
     /// A stream opens.
@@ -75,7 +75,7 @@ pub(super) enum Frame {
 pub(super) enum ResetStatus {
     /// The request makes no sense.
     ProtocolError = 1,
-    /// It is one too many.
+    /// The client has too many streams.
     RefusedStream = 3,
 }
 
@@ -237,8 +237,8 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// A stream is taken. The header block says that there is no header: in a stored block, which is zlib too and needs no
-    /// compressor, and an empty one behind it, at which readers give out what they have.
+    /// Accepts a stream. The empty header list is a stored zlib block, which needs no compressor. An empty block follows,
+    /// which makes readers flush.
     pub(super) fn syn_reply(&mut self, stream: u32) -> Bytes {
         let mut body = BytesMut::new();
         body.put_u32(stream);

@@ -40,7 +40,7 @@ pub(super) type Incoming = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 ///
 /// # Errors
 ///
-/// When it speaks others alone.
+/// When the client offers only other subprotocols.
 pub fn agree(
     websocket: WebSocketUpgrade,
     protocols: &[&'static str],
@@ -83,7 +83,7 @@ pub fn tell(
             }
             timeout(stall, sink.send(ended())).await.ok()?.ok()
         };
-        // What asks whether anybody is there is answered as it is read.
+        // Reading also answers the client's pings.
         let mut gone = std::pin::pin!(async { while let Some(Ok(_)) = source.next().await {} });
         let told = tokio::select! {
             () = &mut gone => None,
@@ -110,7 +110,7 @@ pub(super) enum Coding {
 }
 
 impl Coding {
-    /// That of a protocol for numbered channels.
+    /// The coding of a protocol for numbered channels.
     pub(super) fn of(protocol: &str) -> Self {
         if protocol.contains("base64.") { Self::Base64 } else { Self::Binary }
     }
@@ -126,11 +126,11 @@ impl Coding {
         }
     }
 
-    /// What a client says; `None` when it is no piece.
+    /// The payload of a client's message; `None` if it has none.
     fn decode(self, message: Message) -> Option<Bytes> {
         let said: Bytes = match message {
             Message::Binary(bytes) => bytes,
-            // Some clients send what is text as text.
+            // Some clients send textual data as text messages.
             Message::Text(text) => text.into(),
             _ => return None,
         };

@@ -40,7 +40,7 @@ fn end(text: &str) -> End {
     }
 }
 
-/// Each connection is `from > to:port`, with `/udp` where it is none of TCP, and a `!` before it where it is denied.
+/// Each connection is `from > to:port`, with `/udp` for UDP, and a `!` before it where it is denied.
 #[track_caller]
 fn check_all(specs: &[Value], connections: &[&str]) {
     let view = world(specs);

@@ -83,7 +83,7 @@ fn an_answer_is_as_long_as_the_client_can_take_and_says_when_something_is_left_o
         (None, Transport::Udp, 20, false),
         (None, Transport::Udp, 60, true),
         (Some(1232), Transport::Udp, 60, false),
-        // More than links take whole is not sent, whatever the client says.
+        // The server avoids fragmentation, regardless of the client's buffer size.
         (Some(4096), Transport::Udp, 120, true),
         (None, Transport::Tcp, 255, false),
     ];

@@ -1,4 +1,4 @@
-//! Questions and what the zone answers, over the view of a store.
+//! Queries and the zone's answers, over the view of a store.
 
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ fn asked(view: &View, name: &str, kind: RecordType) -> Answer {
     answer(view, &Name::from_ascii(name).unwrap(), kind, is_ours)
 }
 
-/// The data of the answers, or what is said instead of them.
+/// The data of the answers, or the reason why there are none.
 fn told(answer: &Answer) -> Vec<String> {
     let mut told: Vec<String> = answer.answers.iter().map(|record| record.data.to_string()).collect();
     if let Some(name) = &answer.elsewhere {

@@ -1,4 +1,4 @@
-//! Requests through the API server to a pod that says what it was asked.
+//! Requests through the API server to a pod that echoes them.
 
 use std::convert::Infallible;
 
@@ -21,7 +21,7 @@ const POD: &str = "/api/v1/namespaces/shop/pods/web/proxy";
 /// Where the pod serves HTTP, and where HTTPS.
 const PORTS: (u16, u16) = (3000, 3443);
 
-/// A pod with a certificate that nobody knows.
+/// A pod with an untrusted certificate.
 #[derive(Clone, Debug)]
 struct Website(Arc<ServerConfig>);
 
@@ -83,7 +83,7 @@ impl Pods for Website {
     }
 }
 
-/// Answers with what is asked; at `/echo` it becomes an echo, at `/mute` it switches and never says anything, and from `/old` it leads to `/new`.
+/// Answers with the request. `/echo` upgrades to an echo, `/mute` upgrades and stays silent, and `/old` redirects to `/new`.
 async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, scheme: &'static str) {
     let service = service_fn(move |mut request: Request<Incoming>| async move {
         let mut response = Response::new(Body::empty());
@@ -152,7 +152,7 @@ fn target(resource: &str, port: Option<&str>, https: bool) -> Target {
     }
 }
 
-/// What a client gets whose request is passed on.
+/// The response to a proxied request.
 async fn ask(target: Target, request: Request<Body>) -> Response<Incoming> {
     let (client, server) = tokio::io::duplex(64 << 10);
     let (plane, target) = (shop(), std::sync::Mutex::new(Some(target)));
