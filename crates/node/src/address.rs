@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::runtime::RuntimeKind;
 
-/// Hands out the addresses of a half of a range (the upper one for Wasm pods, the lower one for containers on a bridge), least recently
-/// used first, so that an address that was just given up does not at once mean another pod.
+/// Allocates one half of a range: the upper for Wasm pods, the lower for containers. The least recently used address goes first, so a
+/// released address does not at once mean another pod.
 #[derive(Clone, Debug)]
 pub(crate) struct AddressPool {
     first: u32,

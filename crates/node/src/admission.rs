@@ -1,6 +1,6 @@
 //! Whether a node takes a pod at all: pods may be bound by hand, past the scheduler.
 //!
-//! A pod that is refused is `Failed` at once, with the kubelet's reason. What runs already is never asked again.
+//! A pod that is refused is `Failed` at once, with the kubelet's reason. The node never checks a running pod again.
 //!
 //! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
 
@@ -21,14 +21,14 @@ const OWN_DOMAIN: &str = "coracle.dev/";
 pub(crate) struct Rejection {
     /// `status.reason`.
     pub(crate) reason: &'static str,
-    /// The Event's message, and what follows `Pod was rejected: ` in `status.message`.
+    /// The Event's message, which also follows `Pod was rejected: ` in `status.message`.
     pub(crate) message: String,
 }
 
 /// Amounts by resource: thousandths for `cpu`, else whole units.
 type Amounts = BTreeMap<String, i64>;
 
-/// What the pods of a node ask for together: a node may have ten thousand of them, which nobody adds up for each new one.
+/// The total requests of a node's pods. A running total avoids summing ten thousand pods for each new one.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pods: BTreeMap<Uid, Amounts>,
@@ -36,7 +36,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Notes a pod that takes up room; what it asks for cannot change.
+    /// Adds the requests of a pod that takes up room.
     pub(crate) fn add(&mut self, pod: &PodView) {
         if !self.pods.contains_key(&pod.uid) {
             let own = requests(&pod.value["spec"]);
@@ -84,8 +84,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Whether a resource is none of Kubernetes' own, so that a node may not know of it: then others manage it, or nobody does, and the node
-/// takes the pod.
+/// Whether a resource is not Kubernetes' own. A node that does not know such a resource admits the pod.
 fn is_extended(resource: &str) -> bool {
     resource.split_once('/').is_some_and(|(domain, _)| !domain.ends_with("kubernetes.io"))
 }
@@ -105,7 +104,7 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
         "memory" => "OutOfmemory",
         "pods" => "OutOfpods",
         "ephemeral-storage" => "OutOfephemeral-storage",
-        // A device that nobody here can allocate.
+        // A device that this node cannot allocate.
         _ => "UnexpectedAdmissionError",
     };
     let message = format!(
@@ -114,8 +113,8 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
     Rejection { reason, message }
 }
 
-/// What a pod asks for: its containers together, or the most that its init containers need at once; `spec.resources` instead
-/// where it says so; and its overhead.
+/// A pod's requests: the sum of its containers or the peak of its init containers, plus its overhead. `spec.resources`
+/// overrides the containers.
 fn requests(spec: &Value) -> Amounts {
     let (mut sum, mut sidecars, mut peak) = (Amounts::new(), Amounts::new(), Amounts::new());
     for container in items(&spec["containers"]) {
@@ -145,7 +144,7 @@ fn combine(into: &mut Amounts, other: Amounts, with: impl Fn(i64, i64) -> i64) {
     }
 }
 
-/// Reads a `ResourceList`; what is no quantity counts as nothing.
+/// Reads a `ResourceList`. An invalid quantity counts as zero.
 fn amounts(list: &Value) -> Amounts {
     let named = list.as_object().into_iter().flatten().filter(|(name, _)| !name.starts_with(OWN_DOMAIN));
     let amount = |(name, value): (&String, &Value)| {

@@ -21,10 +21,10 @@ use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, reasons
 
 use pods::Pods;
 
-/// How often a node gives a sign of life, unless it is told otherwise.
+/// The default interval of a node's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How far apart checkpoints are at least: a crash loses no more than this, and what it loses the API server knows.
+/// The shortest time between checkpoints. A crash loses at most this much, and the API server has the lost state.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// And for each pod that the last one had, since all of them are written each time: a full node would do little else.
 const CHECKPOINT_INTERVAL_A_POD: Duration = Duration::from_millis(1);
@@ -46,17 +46,16 @@ pub struct NodeAgent {
 }
 
 impl NodeAgent {
-    /// An agent that starts from what it kept, or from nothing. Give it an [`Input::Tick`] right away.
+    /// A new agent, optionally from a checkpoint. Give it an [`Input::Tick`] right away.
     ///
-    /// `rng` is where the agent's ids for probes and requests begin, so that an answer to an agent from before is not taken for
-    /// one to this.
+    /// `rng` chooses the first id of probes and requests, so that answers to an earlier agent match none of this one's.
     pub fn new(config: NodeConfig, checkpoint: Option<Checkpoint>, mut rng: Rng) -> Self {
         let checkpoint = checkpoint.unwrap_or_default();
         let mut objects = Objects::default();
         for object in checkpoint.objects {
             objects.restore(object);
         }
-        // Half of the range stays above what is drawn.
+        // Half of the range stays above the first id.
         let first_id = rng.below(u64::MAX / 2);
         let shared = Shared {
             addresses: Addresses::new(config.pod_range),
@@ -90,12 +89,12 @@ impl NodeAgent {
         &self.shared.config
     }
 
-    /// Whether the node reports Ready: it knows what runs and what should, and has removed what should not.
+    /// Whether the node reports Ready: it has compared the running pods with the desired ones, and removed the surplus.
     pub fn is_ready(&self) -> bool {
         self.pods.is_clean()
     }
 
-    /// Takes one input and says what to do.
+    /// Takes one input and returns the outputs.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         self.shared.quiet = matches!(input, Input::Tick);
@@ -114,8 +113,8 @@ impl NodeAgent {
         out
     }
 
-    /// When to give the next [`Input::Tick`]: at once only when there is nothing else to give, because what a pod has to say
-    /// gathers until then and goes out in one patch.
+    /// When to give the next [`Input::Tick`]. Give other inputs first, because a pod's status changes gather until the tick
+    /// and form one patch.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let heartbeat = self.begun.then_some(self.next_heartbeat);
         let checkpoint = self.checkpoint_due.filter(|_| self.pods.has_begun());

@@ -1,8 +1,8 @@
-//! Bounds on what a pod's spec expands to. References multiply: a spec of a kilobyte can name gigabytes.
+//! Bounds on the expansion of a pod's spec. References multiply: a spec of a kilobyte can name gigabytes.
 
 use std::cell::Cell;
 
-/// The bytes of the variables and arguments of a container: twice what Linux passes to a program by default.
+/// The bytes of the variables and arguments of a container: twice Linux's default limit.
 const CONTAINER_BYTES_MAX: usize = 4 << 20;
 /// The same for all containers of a pod, which get equal shares.
 const POD_BYTES_MAX: usize = 32 << 20;
@@ -20,7 +20,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// For the variables and arguments of one container, in a pod with so many containers.
+    /// For the variables and arguments of one container, in a pod with this many containers.
     pub(crate) fn of_container(containers: usize) -> Self {
         let limit = CONTAINER_BYTES_MAX.min(POD_BYTES_MAX / containers.max(1));
         Self { subject: "the container's variables and arguments", limit, spent: Cell::new(0) }

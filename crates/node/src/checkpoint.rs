@@ -1,6 +1,6 @@
-//! What an agent keeps across restarts: enough to run its pods again without an API server.
+//! The agent's checkpoint: enough to run its pods again without an API server.
 //!
-//! It holds the contents of Secrets; whoever keeps it seals it.
+//! It holds the contents of Secrets, so the driver must seal it.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ pub struct ContainerCheckpoint {
     pub name: String,
     /// The latest instance; its number is the container's restart count.
     pub instance: Option<u32>,
-    /// What runs it, once its image was there.
+    /// The container's runtime, known once its image is present.
     #[serde(default)]
     pub runtime: Option<RuntimeKind>,
     /// The runtime's own id of it, where it has one.
@@ -55,7 +55,7 @@ pub struct ContainerCheckpoint {
 }
 
 impl ContainerCheckpoint {
-    /// What is known of a container that only the runtime knows of.
+    /// The checkpoint of a container that only the runtime knows.
     pub(crate) fn found(existing: &ExistingContainer) -> Self {
         Self {
             name: existing.id.container.clone(),
@@ -72,7 +72,7 @@ impl ContainerCheckpoint {
         }
     }
 
-    /// The newer of two that tell of the same container. Of one instance either may be a moment older, and what it had come to holds.
+    /// Merges two checkpoints of one container. For the same instance either may be slightly older, so the further progress wins.
     pub(crate) fn newer(self, other: Self) -> Self {
         match self.instance.cmp(&other.instance) {
             Ordering::Less => other,
@@ -93,7 +93,7 @@ pub struct PodCheckpoint {
     pub pod: Arc<Value>,
     /// Its address.
     pub address: Option<IpAddr>,
-    /// What makes its sandbox, once that was decided.
+    /// The runtime of the pod's sandbox, once chosen.
     #[serde(default)]
     pub runtime: Option<RuntimeKind>,
     /// `status.startTime`.

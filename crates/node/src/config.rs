@@ -1,4 +1,4 @@
-//! What a node is: its name, size, address range and versions. Given once, when the agent is made.
+//! A node's configuration: its name, size, address range and versions. Given once, when the agent is made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -31,9 +31,9 @@ impl Default for Capacity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RuntimeInfo {
-    /// What container ids begin with: `wasmtime` of `wasmtime://<id>`.
+    /// The scheme of container ids: `wasmtime` of `wasmtime://<id>`.
     pub scheme: String,
-    /// What it can give to containers beyond running them; [`RuntimeFeature`] tells what is refused without.
+    /// The runtime's optional features. [`RuntimeFeature`] lists the fields that need them.
     pub features: BTreeSet<RuntimeFeature>,
     /// The handlers of RuntimeClasses whose pods it runs; `None`: any.
     pub handlers: Option<BTreeSet<String>>,
@@ -53,7 +53,7 @@ impl RuntimeInfo {
         Self { scheme: "docker".into(), features: RuntimeFeature::of_linux(), handlers }
     }
 
-    /// One that only pretends to run: it has everything, and takes every pod.
+    /// A fake runtime, which has every feature and takes every pod.
     pub fn fake() -> Self {
         Self { scheme: "fake".into(), features: RuntimeFeature::all(), handlers: None }
     }
@@ -97,7 +97,7 @@ pub struct NodeConfig {
     pub boot_id: String,
     /// Its runtimes. A pod that asks for none runs on the only one, or on those that its images are for.
     pub runtimes: BTreeMap<RuntimeKind, RuntimeInfo>,
-    /// What `dnsPolicy: Default` gives, and the other policies forward to: the node's own resolver.
+    /// The node's own resolver. `dnsPolicy: Default` uses it, and the other policies forward to it.
     pub resolver: Resolver,
     /// The addresses of the cluster's DNS as containers reach it; empty: there is none, and pods get the node's resolver.
     pub cluster_dns: Vec<IpAddr>,
@@ -149,7 +149,7 @@ impl NodeConfig {
         self
     }
 
-    /// What the ids of containers start with that a runtime runs; of the first one where it is not known yet which.
+    /// The scheme of a runtime's container ids. An unknown runtime counts as the first.
     pub(crate) fn runtime_scheme(&self, runtime: Option<RuntimeKind>) -> &str {
         let info = runtime.and_then(|runtime| self.runtimes.get(&runtime)).or_else(|| self.runtimes.values().next());
         info.map_or("", |info| info.scheme.as_str())

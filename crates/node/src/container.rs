@@ -37,7 +37,7 @@ const RETRY_MAX: Duration = Duration::from_mins(5);
 const RUN_ERROR_SHOWN: Duration = Duration::from_secs(10);
 
 /// How long a container without a readiness probe runs before it is ready, unless its runtime sees it listen. A kubelet looks at its
-/// containers about once a second, so a container that crashes at once is hardly ever ready there; if it were, a rolling update would
+/// containers about once a second, so a container that crashes at once is hardly ever ready there. Otherwise a rolling update would
 /// retire a copy that works for it.
 const READY_AFTER: Duration = Duration::from_secs(1);
 
@@ -50,15 +50,15 @@ pub(crate) enum Step {
     Pulling { pull: PullId },
     /// Its image is there, before its pod has a sandbox: the image says which runtime makes that.
     Pulled,
-    /// Its image could not be had; `said` tells whether that is reported as a back-off already.
+    /// The pull failed; `said` tells whether the status already reports the back-off.
     PullBackOff { failed: Instant, until: Instant, said: bool },
-    /// Something that its spec refers to is missing.
+    /// An object that its spec refers to is missing.
     ConfigError,
-    /// It was to be created as this instance.
+    /// The agent has asked the runtime to create this instance.
     Creating { instance: u32 },
     /// It could not be created.
     CreateBackOff { until: Instant },
-    /// It was to be started.
+    /// The agent has asked the runtime to start it.
     Starting,
     /// It runs; its `postStart` hook may not be over.
     Running,
@@ -127,14 +127,14 @@ pub(crate) struct Container {
     /// How the one before ended.
     pub(crate) last: Option<Termination>,
     pub(crate) image_id: String,
-    /// As whom it last asked for its image, and whether it was said that it is being pulled.
+    /// The logins of the last pull, and whether the agent has reported that pull.
     logins: Vec<Login>,
     said_pulling: bool,
     /// The runtime that its image has to be for; `None`: any that the node has.
     pub(crate) only: Option<RuntimeKind>,
-    /// What runs it, once its image was there.
+    /// The container's runtime, known once its image is present.
     pub(crate) runtime: Option<RuntimeKind>,
-    /// Who its image runs as.
+    /// The default user of its image.
     image_user: String,
     /// `started`: it runs, its `postStart` hook is over and its startup probe has succeeded.
     pub(crate) started: bool,
@@ -298,7 +298,7 @@ impl Container {
         }
     }
 
-    /// Tries again what failed because something was missing that may be there now.
+    /// Retries a creation that failed for a missing object.
     pub(crate) fn objects_changed(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
         match self.step {
             Step::ConfigError => self.create(pod, address, context),
@@ -547,7 +547,7 @@ impl Container {
             "default" => String::new(),
             namespace => format!(" -n {namespace}"),
         };
-        // Not Kubernetes' own: the evidence is mostly in the first failure, and nobody finds it without being told.
+        // Coracle adds this hint. The first failure usually holds the evidence, and users would not find its log.
         let event = format!(
             "Back-off restarting failed container {name} in pod {full_name}; what it printed when it first failed: \
              coracle logs {}{namespace} -c {name} --instance first",
@@ -557,7 +557,7 @@ impl Container {
         self.event(pod, context, EventType::Warning, reasons::BACK_OFF, event);
     }
 
-    /// Marks what was never seen to end as lost: its pod is over.
+    /// Marks a container as lost when its pod ends before its exit was seen.
     pub(crate) fn mark_lost(&mut self, message: &str, now: Timestamp) {
         if self.terminated.is_none() {
             let end = lost(self.instance.unwrap_or_default(), self.running_since.take(), message, now);
@@ -630,7 +630,7 @@ fn spec_value<'a>(pod: &'a PodView, role: Role, name: &str) -> &'a Value {
     containers.iter().find(|container| container["name"] == *name).unwrap_or(&Value::Null)
 }
 
-/// How a container that nobody saw end is shown.
+/// The status of a container whose exit the agent never saw.
 fn lost(instance: u32, started_at: Option<Timestamp>, message: &str, now: Timestamp) -> Termination {
     Termination {
         instance,

@@ -1,4 +1,4 @@
-//! What the parts of an agent share during one step.
+//! The state that the parts of an agent share during one step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,14 +21,14 @@ pub(crate) enum Purpose {
     Pod(Uid),
 }
 
-/// What the agent keeps beside its pods.
+/// The agent's state besides its pods.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: NodeConfig,
-    /// The Node's labels, as the API server has them; those of the configuration until it told.
+    /// The Node's labels from the API server, and until then from the configuration.
     pub(crate) node_labels: BTreeMap<String, String>,
     pub(crate) objects: Objects,
-    /// Nothing else happens at this time: what has gathered goes out.
+    /// No other input is waiting, so gathered status changes go out.
     pub(crate) quiet: bool,
     pub(crate) addresses: Addresses,
     /// Pulls without an answer: bounded by the containers that wait for them.
@@ -50,13 +50,13 @@ pub(crate) struct Pull {
     logins: Vec<Login>,
     /// The runtime of the pod, where that is known.
     runtime: Option<RuntimeKind>,
-    /// Whether it is known that it fetches.
+    /// Whether the runtime has reported that it is fetching the image.
     pub(crate) fetching: bool,
     /// The pods whose containers wait for it.
     pub(crate) pods: BTreeSet<Uid>,
 }
 
-/// One step: the time, what is shared, and what comes out.
+/// One step: the time, the shared state and the outputs.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,

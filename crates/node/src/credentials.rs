@@ -1,7 +1,7 @@
-//! Whose password opens which registry: `imagePullSecrets` and docker's configuration files.
+//! Registry credentials: `imagePullSecrets` and docker's configuration files.
 //!
-//! Which entry is for which image is the kubelet's rule: `*` in a part of a host, equal ports, and a path that the repository begins with; the
-//! longest first.
+//! Entries match images by the kubelet's rule: `*` within a host part, equal ports, and a prefix of the repository. The longest match comes
+//! first.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use crate::runtime::Login;
 /// The two types of Secrets with passwords of registries, and the key that each has them under.
 const PULL_SECRETS: [(&str, &str); 2] =
     [("kubernetes.io/dockerconfigjson", ".dockerconfigjson"), ("kubernetes.io/dockercfg", ".dockercfg")];
-/// What docker calls its own registry.
+/// The names of Docker Hub.
 const DOCKER_HUB: [&str; 3] = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
 /// The logins of one keyring that are tried for an image.
 const LOGINS_MAX: usize = 16;
 
-/// Passwords by what they are for: a host, perhaps with a port and the beginning of a path.
+/// Passwords by their scope: a host, perhaps with a port and the beginning of a path.
 #[derive(Debug, Default)]
 pub struct Keyring {
     entries: BTreeMap<String, Vec<Login>>,
@@ -48,21 +48,21 @@ struct Entry {
 }
 
 impl Keyring {
-    /// Adds what a `config.json` of docker holds under `auths`.
+    /// Adds the `auths` of a Docker `config.json`.
     ///
     /// # Errors
     ///
-    /// When it is none, or an entry is no user and password.
+    /// When the file is invalid, or an entry is not a user and password.
     pub fn add_docker_config(&mut self, text: &[u8]) -> Result<(), String> {
         let config: DockerConfig = serde_json::from_slice(text).map_err(|error| error.to_string())?;
         self.add_entries(config.auths)
     }
 
-    /// Adds what an old `.dockercfg` holds: the registries without anything around them.
+    /// Adds an old `.dockercfg`, which has the registries at its top level.
     ///
     /// # Errors
     ///
-    /// When it is none, or an entry is no user and password.
+    /// When the file is invalid, or an entry is not a user and password.
     pub fn add_dockercfg(&mut self, text: &[u8]) -> Result<(), String> {
         self.add_entries(serde_json::from_slice(text).map_err(|error| error.to_string())?)
     }
@@ -77,14 +77,14 @@ impl Keyring {
                 decode(&entry.auth).ok_or_else(|| format!("the auth of {server:?} is not user:password in base64"))?
             };
             if login.username.is_empty() && login.password.is_empty() {
-                continue; // a helper has it, or nobody
+                continue; // only a helper may have this login
             }
             self.entries.entry(key_of(&server)).or_default().push(login);
         }
         Ok(())
     }
 
-    /// As whom to ask for an image, the most particular first. An image whose name is none has nobody.
+    /// The logins for an image, the most specific first. An invalid name has none.
     pub fn logins(&self, image: &str) -> Vec<Login> {
         let Ok(canonical) = canonical_image_name(image) else { return Vec::new() };
         let repository = repository_of(&canonical);
@@ -163,7 +163,7 @@ pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
     pod.spec.image_pull_secrets.iter().flatten().map(|secret| secret.name.as_str()).filter(|name| !name.is_empty())
 }
 
-/// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.
+/// A pod's logins for an image, and the names of its unusable Secrets.
 fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
     let (mut logins, mut missing): (Vec<Login>, Vec<String>) = Default::default();
     for name in pull_secrets(pod) {
@@ -188,7 +188,7 @@ fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<Str
 }
 
 impl Context<'_> {
-    /// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.
+    /// A pod's logins for an image, and the names of its unusable Secrets.
     pub(crate) fn logins(&self, pod: &PodView, image: &str) -> (Vec<Login>, Vec<String>) {
         of_pod(pod, image, &self.shared.objects)
     }

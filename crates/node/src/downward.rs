@@ -1,4 +1,4 @@
-//! The downward API: what a pod may know of itself, as variables and as files.
+//! The downward API: a pod's own fields, as variables and as files.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, ResourceFieldSelector};
 use crate::NodeConfig;
 use crate::pod_spec::{PodView, amount};
 
-/// What the fields are read from.
+/// The sources of the fields.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Downward<'a> {
     pub(crate) pod: &'a PodView,

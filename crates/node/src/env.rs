@@ -33,7 +33,7 @@ impl Environment {
         let services = service_variables(objects, links.then_some(namespace), &budget)?;
         let mut environment = Self { pairs: Vec::new(), places: BTreeMap::new(), budget };
         environment.add_sources(container, objects, namespace)?;
-        // `$(NAME)` in a value means what is defined by then: in `envFrom`, above it in `env`, or by a Service.
+        // `$(NAME)` in a value refers to a variable defined earlier: in `envFrom`, above it in `env`, or by a Service.
         for variable in container.env.iter().flatten() {
             let value = if variable.value_from.is_none() {
                 let lookup = |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
@@ -115,7 +115,7 @@ impl Environment {
     }
 }
 
-/// What was found; nothing where it may be missing; else the error.
+/// The found value. A missing one is `None` if optional, and otherwise an error.
 fn present<T>(found: Option<T>, optional: Option<bool>, error: impl FnOnce() -> String) -> Result<Option<T>, String> {
     match found {
         None if optional != Some(true) => Err(error()),
@@ -202,7 +202,7 @@ fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &V
     }
 }
 
-/// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and what is unknown stays.
+/// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and an unknown reference stays.
 fn expand<'a>(text: &str, budget: &Budget, lookup: impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
     budget.spend(text.len())?;
     // A search for `)` from each `$(` behind the last one would be quadratic.

@@ -1,8 +1,8 @@
 //! A runtime as data: it runs nothing, and answers as its scripts say.
 //!
-//! It is the runtime of fake nodes and of simulations and tests. Without a script images are there, containers start at once and are ready,
-//! and those end that are to: init containers at once, others after a second, or as their pod's annotations say.
-//! It is pure: a command gives the events that it leads to, each after a delay.
+//! It is the runtime of fake nodes and of simulations and tests. Without a script images are present, and containers start at once and are
+//! ready. Init containers end at once, and other finite ones after a second, or as their pod's annotations say. It is pure: a command gives
+//! the events that it leads to, each after a delay.
 
 mod pretence;
 
@@ -19,10 +19,10 @@ use crate::runtime::{
 
 use pretence::Load;
 
-/// What is read of a pod that changed.
+/// The fields to read of a changed pod.
 const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
 
-/// A Node with this annotation and the value `fake` has no machine behind it: it is kept Ready, and its pods are data
+/// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
 /// (the convention of kwok, <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
 pub const ANNOTATION: &str = "kwok.x-k8s.io/node";
 
@@ -33,13 +33,13 @@ pub struct Script {
     pub pull: Option<ImageError>,
     /// Only this user may fetch the image.
     pub pull_as: Option<String>,
-    /// Fetching the image takes so long; without it the image is there already.
+    /// The duration of a pull. Without it the image is already present.
     pub pull_takes: Option<Duration>,
     /// The image is one for containers of processes.
     pub of_processes: bool,
     /// Creating or starting a container fails so.
     pub start: Option<ContainerError>,
-    /// The containers end so long after their start, so; without it they run until they are stopped.
+    /// When and how the containers exit after their start. Without it they run until they are stopped.
     pub exit: Option<(Duration, Exit)>,
     /// How long after its start a container listens: its probes succeed from then on, and without a readiness probe it is ready.
     pub ready_after: Duration,
@@ -55,7 +55,7 @@ impl Script {
         Self { stop_after: Some(Duration::ZERO), ..Self::default() }
     }
 
-    /// Ends with `code` so long after each start, and listens after a second, if it still runs by then.
+    /// Ends with `code` at a fixed time after each start, and listens after a second, if it still runs by then.
     pub fn exits(after: Duration, code: i32) -> Self {
         let exit = Exit { code, signal: None, reason: None, message: None, log_tail: None };
         Self { exit: Some((after, exit)), ..Self::ready_after(Duration::from_secs(1)) }
@@ -87,19 +87,18 @@ impl Script {
         Self { healed_by: Some((name.into(), value.into())), ..self }
     }
 
-    /// Its probes succeed so long after its start.
+    /// Its probes succeed from `after` its start.
     pub fn ready_after(after: Duration) -> Self {
         Self { ready_after: after, ..Self::runs() }
     }
 }
 
-/// A runtime that runs nothing. Whoever drives it keeps the events until their time and gives each to the agent,
-/// and first asks [`Self::is_current`] whether it still happens.
+/// A runtime that runs nothing. The driver holds each event until it is due, checks [`Self::is_current`], and gives it to the agent.
 #[derive(Clone, Debug, Default)]
 pub struct FakeRuntime {
     scripts: BTreeMap<String, Script>,
     containers: BTreeMap<ContainerId, Container>,
-    /// What every pod has on the disk.
+    /// The disk usage of every pod.
     stored: StorageUse,
 }
 
@@ -107,9 +106,9 @@ pub struct FakeRuntime {
 struct Container {
     image: String,
     env: Vec<(String, String)>,
-    /// What it does where its image has no script.
+    /// The behaviour when its image has no script.
     pretends: Script,
-    /// What it uses, since when, and what it had used by then.
+    /// Its load, the start of that load, and its usage until then.
     load: Option<(Load, Now)>,
     used_nanos: u64,
     started: Option<Now>,
@@ -155,7 +154,7 @@ impl FakeRuntime {
         self.scripts.insert(image.into(), script);
     }
 
-    /// Says what every pod has on the disk from now on.
+    /// Sets the disk usage of every pod.
     pub fn store(&mut self, used: StorageUse) {
         self.stored = used;
     }
@@ -170,7 +169,7 @@ impl FakeRuntime {
         self.containers.values().filter(|container| container.is_running()).count()
     }
 
-    /// A pod changed: its annotations may say that its containers use something else now. What cannot be read changes nothing.
+    /// Reads a changed pod's usage annotations, and ignores invalid ones.
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
         // Most pods say nothing, and need not be read for that.
         let mark = pretence::USAGE.as_bytes();
@@ -196,7 +195,7 @@ impl FakeRuntime {
         of_pod.any(|(_, container)| container.load.is_some())
     }
 
-    /// Takes a command; what comes of it, each event after its delay.
+    /// Takes a command and returns its events, each with a delay.
     pub fn command(&mut self, command: &RuntimeCommand, now: Now) -> Vec<(Duration, RuntimeEvent)> {
         match command {
             RuntimeCommand::ListExisting => at_once(RuntimeEvent::Existing(self.existing())),

@@ -1,10 +1,8 @@
-//! What a pod may ask of the runtime that runs it, decided field by field so that none is ignored.
+//! The pod fields that need a feature of the runtime. Each field has a decision, so the node ignores none.
 //!
-//! Which of a node's runtimes that is, [`crate::runtime::RuntimeKind`] says; each has features of its own. A runtime that has none of
-//! them (WebAssembly has none) still meets more than it seems: a guest has no user, no
-//! system calls, no files but its volumes and no way to gain anything, so every field that only takes rights away holds by
-//! construction. What grants something that is not there is refused: the container waits with `CreateContainerConfigError`
-//! and a sentence that names the field.
+//! Each [`crate::runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no system calls and no files but its
+//! volumes. So every field that only removes rights holds by construction. The node refuses a field that needs a missing feature. The
+//! container then waits with `CreateContainerConfigError` and a message that names the field.
 //!
 //! | field | decision without features |
 //! |---|---|
@@ -13,7 +11,7 @@
 //! | `hostUsers`, `automountServiceAccountToken` | hold: a guest has no user |
 //! | `shareProcessNamespace` | refused: [`RuntimeFeature::SharedProcesses`] |
 //! | `privileged`, `capabilities.add` (but `NET_BIND_SERVICE`: every port may be listened on; and `SYS_PTRACE`, which `kubectl debug` adds: there is no process to trace), `runAsUser: 0`, `procMount`, `sysctls` | refused: [`RuntimeFeature::Privileges`] |
-//! | `runAsNonRoot`, other `runAsUser`, `runAsGroup`, `supplementalGroups`, `fsGroup` and their policies | hold: guests see neither users nor groups, and read and write their volumes whatever these are |
+//! | `runAsNonRoot`, other `runAsUser`, `runAsGroup`, `supplementalGroups`, `fsGroup` and their policies | hold: guests see neither users nor groups, and read and write their volumes regardless |
 //! | `capabilities.drop`, `allowPrivilegeEscalation`, `readOnlyRootFilesystem` | hold: there are no capabilities and no root filesystem |
 //! | `seccompProfile`, `appArmorProfile` | `RuntimeDefault` and `Unconfined` hold, `Localhost` is refused: [`RuntimeFeature::SecurityProfiles`] |
 //! | `seLinuxOptions` | refused: [`RuntimeFeature::SecurityProfiles`] |
@@ -33,13 +31,13 @@
 //! | `ephemeralContainers` | honoured; `targetContainerName` names a container whose processes are seen where all of the pod's are |
 //! | resizing in place | refused by the API server before it gets here |
 //!
-//! This is policy: a runtime only says what it has.
+//! This module has the policy. A runtime only declares its features.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// Something that a runtime may be able to give to containers.
+/// An optional capability of a runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum RuntimeFeature {
@@ -53,7 +51,7 @@ pub enum RuntimeFeature {
     Privileges,
     /// Profiles of seccomp and AppArmor from the node, and SELinux labels.
     SecurityProfiles,
-    /// A standard input for who attaches.
+    /// A standard input for attached clients.
     Input,
     /// Terminals.
     Terminal,
@@ -74,7 +72,7 @@ pub enum RuntimeFeature {
 }
 
 impl RuntimeFeature {
-    /// What containers of processes on Linux have.
+    /// The features of Linux containers.
     pub fn of_linux() -> BTreeSet<Self> {
         use RuntimeFeature::{
             HostNamespaces, HostPaths, HostPorts, Input, Privileges, Resolver, SecurityProfiles, SharedProcesses,
@@ -119,13 +117,13 @@ impl RuntimeFeature {
     }
 }
 
-/// One field that asks for something.
+/// A field that needs a feature.
 struct Rule {
     /// Where it is, below `spec` or below the container; `[]` stands for every element of a list.
     path: &'static str,
     /// Whether a value of it asks for more than every runtime gives.
     asks: fn(&Value) -> bool,
-    /// What a runtime needs for it; `None`: nothing helps.
+    /// The required feature; `None`: no runtime supports the field.
     needs: Option<RuntimeFeature>,
     /// Why a node without it refuses.
     why: &'static str,
@@ -139,7 +137,7 @@ const NO_INPUT: &str = "its containers have no standard input that anybody could
 const NO_TERMINAL: &str = "its containers have no terminal";
 const NO_RESOLVER: &str = "names are found without a resolver that could be configured";
 
-/// What pods ask for.
+/// The rules for a pod's fields.
 const POD_RULES: &[Rule] = &[
     rule("hostNetwork", is_true, RuntimeFeature::HostNamespaces, NO_HOST),
     rule("hostPID", is_true, RuntimeFeature::HostNamespaces, NO_HOST),
@@ -159,7 +157,7 @@ const POD_RULES: &[Rule] = &[
     rule("resourceClaims", is_given, RuntimeFeature::ResourceClaims, "it has no devices to allocate"),
 ];
 
-/// What containers ask for.
+/// The rules for a container's fields.
 const CONTAINER_RULES: &[Rule] = &[
     rule("securityContext.privileged", is_true, RuntimeFeature::Privileges, NO_PRIVILEGES),
     rule("securityContext.capabilities.add[]", is_capability, RuntimeFeature::Privileges, NO_PRIVILEGES),
@@ -272,7 +270,7 @@ fn is_other_signal(value: &Value) -> bool {
     value.as_str().is_some_and(|signal| signal != "SIGTERM")
 }
 
-/// Whether a capability gives what is not there: every container may listen on a low port, and where there are no processes, all of them can be traced.
+/// Whether a capability would grant a new right. Every container may listen on a low port, and a guest has no processes to trace.
 fn is_capability(value: &Value) -> bool {
     value.as_str().is_some_and(|name| !matches!(name.trim_start_matches("CAP_"), "NET_BIND_SERVICE" | "SYS_PTRACE"))
 }

@@ -1,7 +1,7 @@
 //! Which images to remove when the disk fills: the kubelet's thresholds, never one that a container has.
 //!
-//! It only decides; the runtime says what there is and removes. Images that were imported by hand are not among what it says: nobody could
-//! fetch them again.
+//! This module only decides. The runtime lists and removes images. Its list omits imported images, because the node could not fetch them
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use coracle_base::{Instant, Now};
 
 use crate::runtime::{DiskUse, RuntimeCommand, StoredImage};
 
-/// How often the disk is looked at.
+/// The interval between checks of the disk.
 const INTERVAL: Duration = Duration::from_mins(5);
 /// From this use of the disk on images are removed (`imageGCHighThresholdPercent`).
 const HIGH_THRESHOLD_PERCENT: u64 = 85;
-/// Until it is no more than this (`imageGCLowThresholdPercent`).
+/// Removal stops at this usage (`imageGCLowThresholdPercent`).
 const LOW_THRESHOLD_PERCENT: u64 = 80;
 /// How old an image has to be (`imageMinimumGCAge`): it may have been fetched for a container that is about to be created.
 const AGE_MIN: Duration = Duration::from_mins(2);
@@ -48,7 +48,7 @@ impl ImageCollector {
         self.next
     }
 
-    /// Asks what there is, when it is time to.
+    /// Asks for the image list when a check is due.
     pub(crate) fn advance(&mut self, now: Instant) -> Option<RuntimeCommand> {
         if self.next > now {
             return None;
@@ -57,7 +57,7 @@ impl ImageCollector {
         Some(RuntimeCommand::ListImages)
     }
 
-    /// What there is; what to remove of it, and what to say when that is not enough.
+    /// Takes the image list. Returns the removals, and a warning if they free too little.
     pub(crate) fn listed(
         &mut self,
         now: Now,
@@ -76,7 +76,7 @@ impl ImageCollector {
             .filter(|image| !in_use.contains(&image.id) && !self.removing.contains(&image.id))
             .filter(|image| self.known.get(&image.id).is_some_and(|known| known.first_seen + AGE_MIN <= now.mono))
             .collect();
-        // Who was not used for the longest time goes first, and of these the oldest.
+        // The least recently used image goes first, then the oldest.
         unused.sort_by_key(|image| {
             self.known.get(&image.id).map(|known| (known.last_used, known.first_seen, image.id.clone()))
         });
@@ -107,7 +107,7 @@ impl ImageCollector {
     fn remember(&mut self, now: Instant, images: &[StoredImage], in_use: &BTreeSet<String>) {
         self.known.retain(|id, _| images.iter().any(|image| image.id == *id));
         for image in images {
-            // What was there when the agent began was last used before that, nobody knows when.
+            // An image from before the agent's start has an unknown, earlier time of last use.
             let record =
                 self.known.entry(image.id.clone()).or_insert(Record { first_seen: now, last_used: Instant::ZERO });
             if in_use.contains(&image.id) {

@@ -13,7 +13,7 @@ const REPOSITORY_LENGTH_MAX: usize = 255;
 /// The longest tag.
 const TAG_LENGTH_MAX: usize = 128;
 
-/// The canonical spelling of an image reference, or what is wrong with it in Docker's words.
+/// The canonical spelling of an image reference, or its defect in Docker's words.
 ///
 /// # Examples
 ///

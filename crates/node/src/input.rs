@@ -1,4 +1,4 @@
-//! What a node agent is told.
+//! The inputs of a node agent.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,17 +24,17 @@ pub enum Input {
         /// The change.
         event: WatchEvent,
     },
-    /// From here to [`Input::Synced`] comes everything that the API server has (with [`Input::Watch`]), because changes may have been
-    /// missed. It must not be older than what was told before. An agent that was just made takes it for given.
+    /// Begins a full listing by [`Input::Watch`], because the agent may have missed changes. [`Input::Synced`] ends it. The listing
+    /// must not be older than earlier inputs. A new agent starts in this state.
     Listing,
     /// This was everything. Pods that were not among it are gone: those of the checkpoint are cleaned up before the node reports
     /// Ready.
     Synced,
-    /// Something happened in the runtime.
+    /// An event of the runtime.
     Runtime(RuntimeEvent),
-    /// The answer to [`crate::Output::Request`]. Every request must be answered, with a failure where nobody could be reached.
+    /// The answer to [`crate::Output::Request`]. Every request must be answered, with a failure where no server is reachable.
     Answer(RequestId, Response),
-    /// How often the node is to give a sign of life from now on; every ten seconds where nobody says otherwise.
+    /// Sets the heartbeat interval. The default is ten seconds.
     HeartbeatEvery(Duration),
     /// The node is reached at another address.
     AddressChanged(IpAddr),

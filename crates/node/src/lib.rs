@@ -1,7 +1,7 @@
 //! The node agent: pod workers, restart back-off, probes, status, volumes' contents.
 //!
-//! It decides; a [`runtime::Runtime`] carries out. It knows `base` and `api` only, so that an agent in the process and one on
-//! another machine are the same code, and Wasm and Docker pods behave alike because they share it.
+//! The agent decides, and a [`runtime::Runtime`] executes. The crate depends only on `base` and `api`, so an agent can run on
+//! any machine. Wasm and Docker pods behave alike because they share it.
 //!
 //! [`NodeAgent`] is a pure machine: [`Input`] in, [`Output`]s out, time as an argument. It reads no clock and never waits.
 

@@ -1,6 +1,6 @@
 //! The Node object: registered once, patched when something changes.
 //!
-//! Signs of life are no writes: they are [`crate::Output::Heartbeat`]. What is written is a transition.
+//! A heartbeat is a [`crate::Output::Heartbeat`], not a write. The agent writes only transitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,9 +39,9 @@ enum Registration {
     /// The Node is to be created.
     #[default]
     Missing,
-    /// It was there already: its labels and annotations are to be brought up to date.
+    /// The Node already existed, and its labels and annotations need an update.
     Found,
-    /// It is there.
+    /// The Node is registered.
     Done,
 }
 
@@ -49,14 +49,14 @@ enum Registration {
 #[derive(Debug)]
 pub(crate) struct NodeReport {
     registration: Registration,
-    /// Whether the API server has Ready as this; `None`: unknown, or somebody else changed a condition.
+    /// The Ready value that the API server has; `None`: unknown, or another writer changed a condition.
     acknowledged: Option<bool>,
     in_flight: Option<Sent>,
     backoff: Backoff,
     retry: Option<Instant>,
     /// The status and last transition of the conditions in the API, by type.
     observed: BTreeMap<String, (String, Timestamp)>,
-    /// The revision of the last answer: what is watched from before it is old news.
+    /// The revision of the last answer. Earlier watch events are stale.
     revision: Revision,
     /// How the runtimes are that are not always there.
     runtimes: BTreeMap<RuntimeKind, Result<String, String>>,
@@ -116,12 +116,12 @@ impl NodeReport {
         }
     }
 
-    /// What was reported is not so any more.
+    /// Marks the reported status as outdated.
     pub(crate) fn report_again(&mut self) {
         self.acknowledged = None;
     }
 
-    /// Sends what is to be sent, one request at a time.
+    /// Sends pending changes, one request at a time.
     pub(crate) fn advance(&mut self, ready: bool, context: &mut Context<'_>) {
         if self.in_flight.is_some() || self.retry.is_some_and(|retry| retry > context.now.mono) {
             return;
@@ -216,7 +216,7 @@ impl NodeReport {
                 Some((condition["type"].as_str()?.to_owned(), (condition["status"].as_str()?.to_owned(), since)))
             })
             .collect();
-        // Who did not hear from the node for a while wrote `Unknown` over what it said.
+        // After a silence, the node lifecycle controller overwrites the conditions with `Unknown`.
         let is = |kind: &str, status: &str| self.observed.get(kind).is_some_and(|(known, _)| known == status);
         let ready = self.acknowledged == Some(true);
         let same = is("Ready", if ready { "True" } else { "False" });
@@ -232,7 +232,7 @@ impl NodeReport {
         let Some(sent) = self.in_flight.take() else { return };
         let node = response.value();
         let revision = node["metadata"]["resourceVersion"].as_str().and_then(Revision::parse).unwrap_or_default();
-        // The watch may have told of a later write already, somebody else's: then that is what counts.
+        // The watch may already have delivered another writer's later write, which then counts.
         let newest = revision >= self.revision;
         self.revision = self.revision.max(revision);
         match (sent, response.status) {
@@ -263,7 +263,7 @@ impl NodeReport {
     }
 }
 
-/// Tells of something that is wrong with the node.
+/// Records a warning Event about the node.
 pub(crate) fn warn(context: &mut Context<'_>, reason: &'static str, message: String) {
     record(context, EventType::Warning, reason, message);
 }
@@ -284,7 +284,7 @@ fn record(context: &mut Context<'_>, event_type: EventType, reason: &'static str
     }));
 }
 
-/// Whether the runtimes that are not always there can be used, and what is said of it; `None` where there are none.
+/// Whether the external runtimes are usable, with a message; `None` if the node has none.
 fn runtime_health(runtimes: &BTreeMap<RuntimeKind, Result<String, String>>) -> Option<(bool, String)> {
     let first = runtimes.values().next()?;
     let problem = runtimes.values().find_map(|health| health.as_ref().err());

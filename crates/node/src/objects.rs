@@ -1,4 +1,4 @@
-//! The ConfigMaps, Secrets, Services and RuntimeClasses that the API server told of.
+//! The ConfigMaps, Secrets, Services and RuntimeClasses from the API server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::ObjectCheckpoint;
 
-/// What pods read: objects by key. Its bound is the API server's: it holds what is watched.
+/// The objects that pods read, by key. It holds only watched objects, so the API server bounds it.
 #[derive(Debug, Default)]
 pub(crate) struct Objects {
     by_key: BTreeMap<ObjectKey, Known>,
@@ -112,7 +112,7 @@ impl Objects {
         self.insert(Arc::new(object));
     }
 
-    /// Forgets what is not among `seen`.
+    /// Drops the objects that are not `seen`.
     pub(crate) fn retain(&mut self, seen: impl Fn(&ObjectKey) -> bool) {
         self.by_key.retain(|key, _| seen(key));
     }

@@ -1,4 +1,4 @@
-//! What a node agent wants done.
+//! The outputs of a node agent.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,12 +17,12 @@ pub enum EventType {
     Warning,
 }
 
-/// An Event to record, with component `kubelet` and the node as its host. Whoever records it counts equal ones together.
+/// An Event to record, with component `kubelet` and the node as its host. The driver's recorder counts repetitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
-    /// What it is about.
+    /// The Event's object.
     pub regarding: ObjectKey,
-    /// The uid of what it is about; a node's Events carry its name, as kubelets' do.
+    /// The uid of that object; a node's Events carry its name, as kubelets' do.
     pub uid: Option<Uid>,
     /// The part of the object that it is about, as in `spec.containers{web}`.
     pub field_path: Option<String>,
@@ -37,7 +37,7 @@ pub struct EventRecord {
 /// The sign of life of a node, every ten seconds. It is never stored: Leases are made from it on read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// What the node's containers used when last measured, by [`crate::runtime::ContainerId`]'s text.
+    /// The last measured usage of the node's containers, by the text of their [`crate::runtime::ContainerId`].
     pub usage: BTreeMap<String, Usage>,
 }
 
@@ -49,13 +49,13 @@ pub enum Output {
     Request(RequestId, Request),
     /// A command for the runtime.
     Runtime(RuntimeCommand),
-    /// What to keep durably, instead of the one before. It holds Secrets: whoever keeps it seals it.
+    /// A checkpoint that replaces the previous one. It holds Secrets, so the driver must seal it.
     Checkpoint(Checkpoint),
     /// An Event to record.
     Event(EventRecord),
     /// The node is alive.
     Heartbeat(Heartbeat),
-    /// A pod has this address from now on, or (`None`) nobody has.
+    /// A pod has this address from now on, or (`None`) no pod has.
     RouteChanged {
         /// The address.
         address: IpAddr,

@@ -17,11 +17,11 @@ use crate::{NodeConfig, security};
 /// `terminationGracePeriodSeconds` where a pod names none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 
-/// What Linux lets a hostname be, and what DNS lets a label be.
+/// The longest Linux hostname, and the longest DNS label.
 const FQDN_MAX: usize = 64;
 const HOSTNAME_MAX: usize = 63;
 
-/// What a container is in its pod.
+/// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Runs to its end before the next one.
@@ -55,8 +55,8 @@ pub(crate) struct PodView {
 }
 
 impl PodView {
-    /// Reads a pod; `None` when it has no uid or its spec is none.
-    /// A pod of the same generation as `known` has the same spec, which is not decoded again: most changes are of the status.
+    /// Reads a pod; `None` when it has no uid or its spec is invalid. A pod of the same generation as `known` has the same
+    /// spec, which is not decoded again: most changes are of the status.
     pub(crate) fn new(value: Arc<Value>, known: Option<&Self>) -> Option<Self> {
         let metadata = Metadata::of(&value);
         let text = |name: &str| value["metadata"][name].as_str().unwrap_or_default();
@@ -88,14 +88,14 @@ impl PodView {
         format!("{}_{}({})", self.name(), self.namespace(), self.uid)
     }
 
-    /// Whether its programs see it as they saw this earlier state: its labels, its annotations and what its containers may use.
+    /// Whether the parts that programs see equal those of an earlier state: labels, annotations and container resources.
     pub(crate) fn is_told_as(&self, before: &Self) -> bool {
         let (now, then) = (&self.value["metadata"], &before.value["metadata"]);
         self.metadata.generation == before.metadata.generation
             && ["labels", "annotations"].iter().all(|map| now[*map] == then[*map])
     }
 
-    /// What its programs may know of it, on the node of this name.
+    /// The metadata that the pod's programs may read on this node.
     pub(crate) fn told_metadata(&self, node: &str) -> PodMetadata {
         let meta = &self.value["metadata"];
         let texts = |map: &Value| -> BTreeMap<String, String> {
@@ -152,7 +152,7 @@ impl PodView {
         self.hostname_override().is_none().then(full)
     }
 
-    /// What the pod's RuntimeClass and annotations ask to run it: the class by name, and the handler of crun's annotations.
+    /// The runtime that the pod asks for: the class by name, and the handler of crun's annotations.
     pub(crate) fn runtime(&self) -> (Option<&str>, Option<&str>) {
         let class = self.spec.runtime_class_name.as_deref().filter(|class| !class.is_empty());
         let annotations = &self.value["metadata"]["annotations"];
@@ -170,7 +170,7 @@ impl PodView {
         self.spec.termination_grace_period_seconds.map_or(DEFAULT_GRACE, seconds)
     }
 
-    /// The grace of a deletion: what the deletion says, else the spec's.
+    /// The grace period of a deletion: the deletion's own, or else the spec's.
     pub(crate) fn deletion_grace(&self) -> Duration {
         self.metadata.deletion_grace_period_seconds.map_or_else(|| self.grace(), seconds)
     }
@@ -190,7 +190,7 @@ impl PodView {
         init.chain(mains).chain(self.ephemeral.iter().map(|container| (Role::Ephemeral, container)))
     }
 
-    /// `status.qosClass`: what the API server wrote, else worked out from the containers' resources.
+    /// `status.qosClass`: the API server's value, else worked out from the containers' resources.
     pub(crate) fn qos_class(&self) -> &str {
         if let Some(class) = self.value["status"]["qosClass"].as_str() {
             return class;
@@ -217,14 +217,14 @@ pub(crate) fn seconds(number: i64) -> Duration {
     Duration::from_secs(u64::try_from(number).unwrap_or(0))
 }
 
-/// `resources.limits` or `resources.requests` of one resource; what is no quantity counts as absent.
+/// `resources.limits` or `resources.requests` of one resource; an invalid quantity counts as absent.
 pub(crate) fn amount(container: &Container, list: &str, resource: &str) -> Option<Quantity> {
     let resources = container.resources.as_ref()?;
     let map = if list == "limits" { resources.limits.as_ref() } else { resources.requests.as_ref() };
     map?.get(resource)?.0.parse().ok()
 }
 
-/// What a container of a pod may use.
+/// The resource limits of a pod's container.
 pub(crate) fn limits(pod: &PodView, container: &Container, config: &NodeConfig) -> Limits {
     let number = |amount: Option<Quantity>| amount.and_then(|amount| u64::try_from(amount.units()).ok());
     let millis = |amount: Option<Quantity>| amount.and_then(|amount| u64::try_from(amount.millis()).ok());

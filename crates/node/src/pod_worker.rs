@@ -1,6 +1,7 @@
 //! One pod of the node, from its sandbox to its removal: the order among its containers, and its end.
 //!
-//! It is told what happened and then advanced; advancing does all that can be done, so a lost or repeated wake-up changes nothing.
+//! The agent gives the worker its inputs and then advances it. Advancing does all possible work, so a lost or repeated wake-up
+//! changes nothing.
 
 mod report;
 mod setup;
@@ -29,13 +30,13 @@ use report::Report;
 use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 
-/// What a sidecar has at least to end by itself when the others have used up the pod's grace.
+/// The least time that a sidecar has to exit after the other containers have used up the grace period.
 const LEAST_SIDECAR_GRACE: Duration = Duration::from_secs(2);
 
-/// What an evicted pod has to end, as kubelets give it.
+/// The grace period of an evicted pod, as kubelets give it.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
-/// What is said of a container that never started in a pod that ends.
+/// The message for a container that never started in a pod that ends.
 const NEVER_STARTED: &str = "The container could not be located when the pod was terminated";
 
 /// Where a pod is on its way.
@@ -67,9 +68,9 @@ pub(crate) struct Verdict {
 pub(crate) struct PodWorker {
     pod: Arc<PodView>,
     step: Step,
-    /// What makes its sandbox, once that is decided.
+    /// The runtime of its sandbox, once chosen.
     runtime: Option<RuntimeKind>,
-    /// What runs all of its containers, where they cannot be of several kinds.
+    /// The runtime of all its containers, if the pod cannot mix runtimes.
     only: Option<RuntimeKind>,
     /// `status.podIP`; it stays in the status when the pool has it back.
     address: Option<IpAddr>,
@@ -79,7 +80,7 @@ pub(crate) struct PodWorker {
     tokens: Tokens,
     containers: Vec<Container>,
     references: BTreeSet<ObjectKey>,
-    /// Something that it refers to changed.
+    /// An object that the pod references has changed.
     objects_changed: bool,
     initialized: bool,
     started_at: Timestamp,
@@ -189,11 +190,11 @@ impl PodWorker {
                 .values()
                 .filter(|existing| existing.id.pod == pod.uid && existing.id.container == container.spec.name)
                 .max_by_key(|existing| existing.id.instance);
-            // What was kept may be a moment older than what the API server or the runtime knows.
+            // The checkpoint may be slightly older than the API server's or the runtime's state.
             let known =
                 [kept.remove(&container.spec.name), from_status(status, &container.spec.name, &context.shared.config)];
             let newest = known.into_iter().flatten().reduce(ContainerCheckpoint::newer);
-            // It may have started and nothing of that been kept or told.
+            // The container may have started before any checkpoint or status recorded it.
             let newest = newest.or_else(|| found.map(ContainerCheckpoint::found));
             let Some(mut newest) = newest else { continue };
             let found = found.filter(|found| Some(found.id.instance) >= newest.instance);
@@ -222,7 +223,7 @@ impl PodWorker {
         self.references.contains(key)
     }
 
-    /// Whether there is nothing left to do for it and nobody who asks.
+    /// Whether the worker has finished and can be dropped.
     pub(crate) fn is_over(&self) -> bool {
         self.gone && self.step == Step::Ended && self.sandbox == Sandbox::Removed
     }
@@ -232,7 +233,7 @@ impl PodWorker {
         self.containers.iter().any(Container::is_alive)
     }
 
-    /// What to keep of it; nothing once it is over.
+    /// The pod's checkpoint; `None` once the pod is over.
     pub(crate) fn checkpoint(&self, now: coracle_base::Now) -> Option<PodCheckpoint> {
         if self.step == Step::Ended || self.gone {
             return None;
@@ -258,7 +259,7 @@ impl PodWorker {
         let containers = advanced.filter_map(Container::next_wakeup).min();
         let begins = matches!(self.step, Step::Preparing | Step::Running);
         let stopping = match self.step {
-            // The containers have timers of their own for what they were told; sidecars wait for their turn.
+            // Stopping containers have their own timers. Sidecars wait for their turn.
             Step::Stopping { deadline } if deadline > now.mono => Some(deadline),
             _ => None,
         };
@@ -431,12 +432,12 @@ impl PodWorker {
         }
     }
 
-    /// Whether what it has on the disk is to be measured.
+    /// Whether the node must measure the pod's disk usage.
     pub(crate) fn limits_storage(&self) -> bool {
         self.step == Step::Running && storage::has_limits(&self.pod)
     }
 
-    /// What it has on the disk: beyond its limits it is evicted.
+    /// Takes the pod's disk usage, and evicts the pod if it exceeds a limit.
     pub(crate) fn storage_measured(&mut self, used: &StorageUse, context: &mut Context<'_>) {
         if !matches!(self.step, Step::Preparing | Step::Running) {
             return;
@@ -454,7 +455,7 @@ impl PodWorker {
         result: &Result<ImageInfo, ImageError>,
         context: &mut Context<'_>,
     ) {
-        // Before a sandbox is there the pod's images are only asked for to learn what makes it.
+        // Before the sandbox exists, pulls only serve to choose its runtime.
         let address = self.address.filter(|_| self.runtime.is_some());
         let pod = Arc::clone(&self.pod);
         for container in self.containers.iter_mut().filter(|container| container.awaits_image(pull)) {

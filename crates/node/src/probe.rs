@@ -1,4 +1,4 @@
-//! Probes: when one is due, and what its results add up to. The agent sends, the runtime does.
+//! Schedules probes and applies their thresholds. The runtime executes them.
 //!
 //! Source of the rules: <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/> and the kubelet's prober.
 
@@ -30,7 +30,7 @@ impl ProbeKind {
     }
 }
 
-/// What a probe's results have come to: as often as its threshold in a row.
+/// A probe's verdict, once a result has repeated up to its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Passed,
@@ -73,7 +73,7 @@ impl Prober {
         }
     }
 
-    /// The container has run for so long; probing begins once its initial delay is over.
+    /// Starts probing a container that has run for `ran`, after its initial delay.
     pub(crate) fn begin(&mut self, ran: Duration, now: Instant) {
         self.streak = (Verdict::Failed, 0);
         self.in_flight = None;
@@ -99,7 +99,7 @@ impl Prober {
         self.next = Some(now + self.period);
     }
 
-    /// Whether this answers the probe in flight; then it is no longer.
+    /// Whether this id belongs to the probe in flight, which then counts as answered.
     pub(crate) fn takes(&mut self, id: ProbeId) -> bool {
         let mine = self.in_flight == Some(id);
         if mine {

@@ -1,4 +1,4 @@
-//! What a pod's resolver is told: `dnsPolicy`, then `dnsConfig` on top.
+//! A pod's resolver configuration: `dnsPolicy`, then `dnsConfig` on top.
 //!
 //! Source of the rules: <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/>; of the bounds: the kubelet's validation.
 
@@ -10,7 +10,7 @@ use crate::NodeConfig;
 use crate::pod_spec::PodView;
 use crate::runtime::{HostAlias, Resolver};
 
-/// What libc's resolver reads; more are left out, as the kubelet does.
+/// The limit of libc's resolver; more are left out, as the kubelet does.
 const NAMESERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 
@@ -58,7 +58,7 @@ fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
     }
 }
 
-/// The pod's `hostAliases`; what is no address is left out (the API server has refused it).
+/// The pod's `hostAliases`; an invalid address is left out (the API server has refused it).
 pub(crate) fn host_aliases(pod: &PodView) -> Vec<HostAlias> {
     let aliases = pod.value["spec"]["hostAliases"].as_array().into_iter().flatten();
     let alias = |alias: &Value| {

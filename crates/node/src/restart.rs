@@ -25,7 +25,7 @@ pub struct Termination {
     pub signal: Option<i32>,
     /// `Completed`, `Error`, `OOMKilled`, ...
     pub reason: String,
-    /// What it left to say.
+    /// The termination message.
     pub message: Option<String>,
     /// When it started, where it did.
     pub started_at: Option<Timestamp>,
@@ -77,7 +77,7 @@ impl CrashLoop {
         self.entry.map(|entry| (entry.wait, entry.charged))
     }
 
-    /// Forgets that it failed: what it runs is another image now.
+    /// Forgets earlier failures, because the image has changed.
     pub(crate) fn restart(&mut self) {
         self.entry = None;
     }
@@ -119,7 +119,7 @@ impl RestartPolicy {
 #[derive(Clone, Debug)]
 pub(crate) struct RestartRules {
     policy: RestartPolicy,
-    /// Exit codes on which it starts again whatever the policy says, each with whether these are all others instead.
+    /// Exit codes that restart the container regardless of the policy. The flag inverts a list.
     rules: Vec<(bool, Vec<i64>)>,
 }
 

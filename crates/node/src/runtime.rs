@@ -1,4 +1,4 @@
-//! The `Runtime` port: what a node asks of a container runtime, what it hears back, and the byte streams beside.
+//! The `Runtime` port: a node's commands to a container runtime, the runtime's events, and byte streams.
 //!
 //! The control half is plain, serializable data. A runtime has no policy and never sleeps to wait for something:
 //! restart policy, back-off, probes, pull policy and phases are decided in the agent.
@@ -50,7 +50,7 @@ impl fmt::Display for ContainerId {
     }
 }
 
-/// What a probe does.
+/// The action of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeAction {
     /// An HTTP GET; success is a status from 200 to 399.
@@ -87,12 +87,12 @@ pub enum ProbeAction {
     },
 }
 
-/// What came of a probe.
+/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeResult {
     /// It succeeded.
     Success,
-    /// It failed; the text is what follows `Readiness probe failed: ` in the Event.
+    /// It failed; the text follows `Readiness probe failed: ` in the Event.
     Failure(String),
     /// It could not be made at all; it counts as neither.
     Error(String),
@@ -102,11 +102,11 @@ pub enum ProbeResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProbeId(pub u64);
 
-/// What the agent asks of a runtime. Every command is answered by the event that its docs name, at some time.
+/// A command from the agent to a runtime. Every command is answered by the event that its docs name, at some time.
 /// Commands about one pod are carried out in order; a command about something that is not there is answered all the same.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuntimeCommand {
-    /// Tell what is there from before: [`RuntimeEvent::Existing`].
+    /// List the containers from before this start: [`RuntimeEvent::Existing`].
     ListExisting,
     /// Look an image up in the node's store, or fetch it: [`RuntimeEvent::ImageReady`], and before it [`RuntimeEvent::ImagePulling`] when
     /// it has to be fetched. A pull makes progress or fails: a minute without a byte is a failure.
@@ -117,13 +117,12 @@ pub enum RuntimeCommand {
         image: String,
         /// Whether the node's own copy will do; fetch otherwise.
         policy: PullPolicy,
-        /// As whom to ask the registry, in this order: the next when one is refused, then those of [`RuntimeHost::logins`], and at last
-        /// as nobody.
+        /// The logins to try in order. The runtime then tries those of [`RuntimeHost::logins`], and finally pulls anonymously.
         logins: Vec<Login>,
-        /// The runtime that it is for; `None`: the one that it is made for, which the answer tells.
+        /// The target runtime; `None`: the image decides, and the answer names the runtime.
         runtime: Option<RuntimeKind>,
     },
-    /// Tell what images there are and how much room they leave: [`RuntimeEvent::Images`].
+    /// List the images and the free disk space: [`RuntimeEvent::Images`].
     ListImages,
     /// Remove an image by its [`ImageInfo::id`], which no container has: [`RuntimeEvent::ImageRemoved`].
     RemoveImage(String),
@@ -137,7 +136,7 @@ pub enum RuntimeCommand {
         pod: Uid,
         /// The volume's name.
         volume: String,
-        /// What is in it.
+        /// The volume's contents.
         source: VolumeSource,
     },
     /// Create a container: [`RuntimeEvent::ContainerCreated`].
@@ -158,14 +157,14 @@ pub enum RuntimeCommand {
         container: ContainerId,
         /// The pod's address.
         address: IpAddr,
-        /// What to do.
+        /// The action.
         action: ProbeAction,
         /// How long it may take.
         timeout_millis: u64,
     },
     /// Measure use: [`RuntimeEvent::Stats`].
     Stats,
-    /// Measure what a pod has on the disk: [`RuntimeEvent::StorageMeasured`].
+    /// Measure a pod's disk usage: [`RuntimeEvent::StorageMeasured`].
     MeasureStorage(Uid),
 }
 
@@ -196,10 +195,10 @@ pub struct Exit {
     pub signal: Option<i32>,
     /// Why, where the runtime knows better than the code: `OOMKilled`, `FuelExhausted`.
     pub reason: Option<String>,
-    /// What it left at its termination message path, or what a trap said; at most 4,096 bytes.
+    /// The content of its termination message file, or a trap's message; at most 4,096 bytes.
     pub message: Option<String>,
-    /// The end of what it printed, at most [`LOG_TAIL_BYTES`] and [`LOG_TAIL_LINES`]. A runtime leaves it empty: who keeps the
-    /// logs fills it in, and the agent uses it where `terminationMessagePolicy` asks for it.
+    /// The end of its output, at most [`LOG_TAIL_BYTES`] and [`LOG_TAIL_LINES`]. A runtime leaves it empty: the driver fills
+    /// it in, and the agent uses it where `terminationMessagePolicy` asks for it.
     #[serde(default)]
     pub log_tail: Option<String>,
 }
@@ -235,19 +234,19 @@ pub struct Usage {
     pub fuel: Option<u64>,
 }
 
-/// What a pod has on its node's disk, in bytes. Logs are not among it.
+/// A pod's disk usage in bytes, without logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageUse {
     /// Its empty volumes, by name.
     pub volumes: BTreeMap<String, u64>,
-    /// What its containers have written beside, by their names.
+    /// The bytes that each container has written outside volumes.
     pub containers: BTreeMap<String, u64>,
 }
 
-/// What a runtime tells the agent.
+/// An event from a runtime to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuntimeEvent {
-    /// What was there when the runtime started.
+    /// The containers that existed when the runtime started.
     Existing(Vec<ExistingContainer>),
     /// An image is not there, or may be old, and is being fetched.
     ImagePulling {
@@ -265,23 +264,23 @@ pub enum RuntimeEvent {
     ImageRemoved {
         /// As it was named.
         id: String,
-        /// What came of it: the bytes that were given back.
+        /// The freed bytes, or the error.
         result: Result<u64, String>,
     },
-    /// An image is there, or cannot be had.
+    /// The result of a pull.
     ImageReady {
         /// Which pull.
         pull: PullId,
         /// The image as the pod names it.
         image: String,
-        /// What came of it.
+        /// The image, or the error.
         result: Result<ImageInfo, ImageError>,
     },
-    /// A sandbox is there, or the sentence that says why not.
+    /// The result of creating a sandbox.
     SandboxCreated {
         /// The pod.
         pod: Uid,
-        /// What came of it.
+        /// Success, or the error message.
         result: Result<(), String>,
     },
     /// A sandbox is gone, with all that was in it.
@@ -289,27 +288,27 @@ pub enum RuntimeEvent {
         /// The pod.
         pod: Uid,
     },
-    /// A volume is there, or the sentence that says why not.
+    /// The result of writing a volume.
     VolumeWritten {
         /// The pod.
         pod: Uid,
         /// The volume's name.
         volume: String,
-        /// What came of it.
+        /// Success, or the error message.
         result: Result<(), String>,
     },
     /// A container was created, or why not.
     ContainerCreated {
         /// Which instance.
         id: ContainerId,
-        /// What came of it: the runtime's own id of it, where it has one.
+        /// The runtime's own id of the container if it has one, or the error.
         result: Result<Option<String>, ContainerError>,
     },
     /// A container runs, or why not.
     ContainerStarted {
         /// Which instance.
         id: ContainerId,
-        /// What came of it.
+        /// Success, or the error.
         result: Result<(), ContainerError>,
     },
     /// A container ended.
@@ -325,12 +324,12 @@ pub enum RuntimeEvent {
         /// Which instance.
         id: ContainerId,
     },
-    /// The program of a running container says whether it is ready. What it said last holds beside its probes; before it says anything it
-    /// counts as ready.
+    /// The program of a running container says whether it is ready. Its last report applies in addition to its probes. Before any report
+    /// it counts as ready.
     ReadinessSaid {
         /// Which instance.
         id: ContainerId,
-        /// Whether it is.
+        /// Whether the program is ready.
         ready: bool,
     },
     /// A container is forgotten.
@@ -342,24 +341,24 @@ pub enum RuntimeEvent {
     Probed {
         /// Which probe.
         id: ProbeId,
-        /// What came of it.
+        /// The probe's result.
         result: ProbeResult,
     },
-    /// What the running containers use.
+    /// The usage of the running containers.
     Stats(BTreeMap<String, Usage>),
-    /// A runtime that is not always there (another program) can be used, or not: then its sentence is shown as a condition of the
-    /// node, and pods of other runtimes go on. Told when it changes and once at the start.
+    /// The health of an external runtime, sent at the start and on each change. The node shows a failure as a condition, and pods
+    /// of other runtimes continue.
     Health {
         /// Which runtime.
         runtime: RuntimeKind,
         /// `docker://20.10.24`, or why it cannot be used.
         result: Result<String, String>,
     },
-    /// What a pod has on the disk; nothing of what could not be read.
+    /// A pod's disk usage, without unreadable files.
     StorageMeasured {
         /// The pod.
         pod: Uid,
-        /// What it has.
+        /// The usage.
         used: StorageUse,
     },
 }
@@ -372,7 +371,7 @@ pub trait Duplex: futures_io::AsyncRead + futures_io::AsyncWrite + Send {}
 
 impl<T: futures_io::AsyncRead + futures_io::AsyncWrite + Send> Duplex for T {}
 
-/// What to open.
+/// The target of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamSpec {
     /// A connection to a port of a pod's address.
@@ -381,28 +380,27 @@ pub enum StreamSpec {
         pod: Uid,
         /// The port.
         port: u16,
-        /// Who connects, as far as it is known; port 0 is any. A loopback address stands for the inside of the pod.
+        /// The client's address, if known; port 0 is any. A loopback address stands for the inside of the pod.
         from: Option<SocketAddr>,
     },
-    /// A way for UDP datagrams to a port of a pod's address and back: in both directions each has two bytes before it that say its
-    /// length, the higher first.
+    /// A two-way channel for UDP datagrams to a pod's port. Each datagram has a two-byte, big-endian length prefix.
     Datagrams {
         /// The pod.
         pod: Uid,
         /// The port.
         port: u16,
-        /// Who sends, as above.
+        /// The sender's address, as above.
         from: Option<SocketAddr>,
     },
 }
 
-/// Why a stream cannot be opened; the sentence is what a client is told.
+/// Why a stream cannot be opened. The client gets this message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct OpenError(pub String);
 
-/// What a stream to a service fails with when the service ends before it begins with what was sent since the last byte that it
-/// answered: a request that it has not seen, or none at all. Who holds what was sent may send it to another endpoint.
+/// The error of a stream whose service ended between requests. The service has not begun any bytes sent since its last
+/// response. The caller may send those bytes to another endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the service ends, and has not begun with what was sent")]
 pub struct Drained;
@@ -420,14 +418,14 @@ impl From<Drained> for std::io::Error {
     }
 }
 
-/// A client that a runtime serves itself, until its connection is over. What comes back is for another endpoint.
+/// A client that a runtime serves itself, until its connection is over. A returned client needs another endpoint.
 pub type Serving = Pin<Box<dyn Future<Output = Option<Unserved>> + Send>>;
 
-/// A client whose service ended before it began with what was sent: a request that it has not seen, or none at all.
+/// A client whose service ended before it began the client's next request, if there was one.
 pub struct Unserved {
     /// The client.
     pub client: ByteStream,
-    /// What was read from it and not begun with.
+    /// The bytes read from the client that the service has not begun.
     pub sent: Vec<u8>,
 }
 
@@ -437,7 +435,7 @@ impl fmt::Debug for Unserved {
     }
 }
 
-/// A container runtime. Commands are taken without waiting; what comes of them is told to the [`RuntimeHost`].
+/// A container runtime. It takes commands without waiting, and reports their results to the [`RuntimeHost`].
 pub trait Runtime: fmt::Debug + Send + Sync {
     /// Takes a command.
     fn command(&self, command: RuntimeCommand);
@@ -455,7 +453,7 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// Opens a session in a container, as [`Session`] says.
     fn session(&self, spec: SessionSpec) -> Opening;
 
-    /// The node ends in good order: ends and removes what would outlive it. Nothing is asked for after it.
+    /// Stops and removes everything that would outlive the node. No command follows.
     fn shutdown(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(std::future::ready(()))
     }
@@ -485,15 +483,15 @@ pub type Connecting = Pin<Box<dyn Future<Output = Result<ByteStream, OpenError>>
 /// A name that is being looked up: its addresses, one at least.
 pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>> + Send>>;
 
-/// Users of a registry that are being looked for.
+/// A pending lookup of registry logins.
 pub type FindingLogins = Pin<Box<dyn Future<Output = Vec<Login>> + Send>>;
 
-/// What surrounds a runtime: the driver, which brings events to the agent, keeps logs and dials for guests.
+/// The host of a runtime: the driver, which brings events to the agent, keeps logs and dials for guests.
 pub trait RuntimeHost: fmt::Debug + Send + Sync {
-    /// Something happened.
+    /// Reports an event.
     fn event(&self, event: RuntimeEvent);
 
-    /// A container wrote something: any number of bytes, not necessarily whole lines.
+    /// Takes a container's output: any number of bytes, not necessarily whole lines.
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]);
 
     /// The same where the runtime knows when it was written: bytes of one or more lines, the last of which may go on.
@@ -502,8 +500,7 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         self.log(container, stream, bytes);
     }
 
-    /// When the last thing was written that is kept of one of a container's outputs: who reads the output of a container that ran before this
-    /// process goes on behind it.
+    /// The time of the last stored output of a stream. The runtime resumes an adopted container's log from there.
     fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let _ = (container, stream);
         None
@@ -512,7 +509,7 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// A guest of a pod opens a TCP connection: the one Dialer decides where it goes.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting;
 
-    /// As whom the user who runs the node asks for an image; asked only when one is fetched, and used after those that the pod has.
+    /// The logins of the user that runs the node. The runtime asks only for a pull, and tries them after the pod's own.
     fn logins(&self, image: &str) -> FindingLogins {
         let _ = image;
         Box::pin(std::future::ready(Vec::new()))
@@ -534,8 +531,8 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// A guest of a pod looks a name up.
     fn resolve(&self, from: &Uid, name: &str) -> Resolving;
 
-    /// A guest listens, or takes datagrams, in a sandbox that another runtime made: the port is opened there, and who comes is brought by
-    /// [`Runtime::open`] or [`Runtime::serve`]. Port 0 is any that is free.
+    /// Opens a TCP or UDP port for a guest in another runtime's sandbox. The host delivers clients by [`Runtime::open`] or
+    /// [`Runtime::serve`]. Port 0 is any that is free.
     ///
     /// # Errors
     ///
@@ -545,7 +542,7 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         Err(std::io::ErrorKind::Unsupported.into())
     }
 
-    /// The sandbox of a pod has ended, and what another runtime has in it is without a network.
+    /// The sandbox of a pod has ended, and another runtime's containers in it have no network.
     fn network_lost(&self, pod: &Uid) {
         let _ = pod;
     }

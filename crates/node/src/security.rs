@@ -1,4 +1,4 @@
-//! With which rights a container's processes run: its `securityContext` before its pod's, and what forbids it to run at all.
+//! A container's rights, from its `securityContext` and then its pod's, and the checks that forbid it to run.
 //!
 //! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::pod_spec::PodView;
 use crate::runtime::{Profile, Security};
 
-/// The rights of a container of a pod, both as JSON; `image_user` is who its image runs as (empty: root).
+/// The rights of a container of a pod, both as JSON; `image_user` is its image's user (empty: root).
 ///
 /// # Errors
 ///
@@ -75,7 +75,7 @@ fn texts(value: &Value) -> Vec<String> {
     value.as_array().into_iter().flatten().filter_map(|text| text.as_str().map(str::to_owned)).collect()
 }
 
-/// `oom_score_adj` of a container: who promised nothing goes first, who asked for all that it may use goes last.
+/// `oom_score_adj` of a container: a container without requests is killed first, and a guaranteed one last.
 pub(crate) fn oom_score_adjust(pod: &PodView, memory_request: u64, node_memory: u64) -> i16 {
     match pod.qos_class() {
         "Guaranteed" => -997,

@@ -26,7 +26,7 @@ pub(crate) struct Condition {
     explained: bool,
 }
 
-/// What a pod's status is made of.
+/// The inputs of a pod's status.
 #[derive(Debug)]
 pub(crate) struct StatusParts<'a> {
     pub(crate) pod: &'a PodView,
@@ -70,7 +70,7 @@ impl StatusParts<'_> {
         if !waits && (runs || stopped) { "Running" } else { "Pending" }
     }
 
-    /// The status. `conditions` is the one before on entry and this one on return: only what changes gets a new time.
+    /// The status. `conditions` is the one before on entry and this one on return: only a changed condition gets a new time.
     pub(crate) fn build(&self, conditions: &mut Vec<Condition>, now: Timestamp) -> Value {
         if let Some(verdict) = self.verdict.filter(|verdict| verdict.rejected) {
             return self.rejected(verdict);
@@ -217,7 +217,7 @@ impl StatusParts<'_> {
         if container.role == Role::Init && container.has_succeeded() {
             status["ready"] = json!(true);
         }
-        // While it waits, how it ended is its last state; else what was before.
+        // A waiting container's last state is its latest exit. A terminated container shows the exit before that.
         let last = if shows_terminated(container) { &container.last } else { &container.terminated };
         if let Some(last) = last.as_ref().or(container.last.as_ref()) {
             status["lastState"] = self.terminated(container, last);
@@ -257,7 +257,7 @@ impl StatusParts<'_> {
         {
             return self.terminated(container, end);
         }
-        // Of every container, init containers among them, as the kubelet has it.
+        // This covers every container, init containers among them, as the kubelet has it.
         let initializing = self.pod.spec.init_containers.iter().flatten().next().is_some();
         let reason = if initializing { reasons::POD_INITIALIZING } else { reasons::CONTAINER_CREATING };
         json!({"waiting": {"reason": reason}})

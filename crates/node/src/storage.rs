@@ -1,4 +1,4 @@
-//! What a pod may keep on its node's disk: the limits of its empty volumes and of its containers' `ephemeral-storage`.
+//! A pod's disk limits: the limits of its empty volumes and of its containers' `ephemeral-storage`.
 //!
 //! Texts and order are those of the kubelet's eviction manager. Logs do not count: they have a bound of their own.
 
@@ -17,7 +17,7 @@ pub(crate) fn has_limits(pod: &PodView) -> bool {
 /// A limit as Kubernetes writes it, and in bytes.
 type Limit = (String, u64);
 
-/// Why a pod that uses so much is to be evicted.
+/// The reason to evict a pod with this usage, if any.
 pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
     let beyond = |used: Option<&u64>, limit: u64| used.is_some_and(|used| *used > limit);
     let volume = volume_limits(pod).find(|(name, (_, limit))| beyond(used.volumes.get(*name), *limit));

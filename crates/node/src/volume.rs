@@ -1,4 +1,4 @@
-//! What a pod's volumes hold.
+//! The contents of a pod's volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,8 @@ const TOKEN_MODE: i32 = 0o600;
 /// The bytes that a file or folder costs beside its contents: a block of the disk.
 const ENTRY_BYTES: usize = 4_096;
 
-/// What a volume is made of; without `tokens` the files that would hold some are left out, and without `host_paths` no volume is a
-/// path of the node. The error is the end of the `FailedMount` Event's sentence.
+/// The contents of a volume. Without `tokens` it omits token files, and without `host_paths` it refuses paths of the node. The
+/// error is the end of the `FailedMount` Event's sentence.
 pub(crate) fn contents(
     volume: &Volume,
     objects: &Objects,
@@ -109,7 +109,7 @@ pub(crate) fn shows_pod(pod: &PodView) -> bool {
     })
 }
 
-/// The field of a volume that says what it is.
+/// The field of a volume that names its type.
 fn type_of(volume: &Volume) -> String {
     let value = serde_json::to_value(volume).unwrap_or_default();
     let mut fields = value.as_object().into_iter().flatten().map(|(name, _)| name);
@@ -140,8 +140,8 @@ impl Files<'_> {
         } else if let Some(source) = &projection.service_account_token {
             let Some(tokens) = self.tokens else { return Ok(()) };
             let text = tokens.text(&tokens::key_of(source)).unwrap_or_else(|| Err("the token is on its way".into()))?;
-            // With a group of the pod's own its members read it and nobody else, whatever the mode of the volume; without one whoever the
-            // containers run as must be able to (as kubelets write it).
+            // With `fsGroup` only that group reads the token, regardless of the volume's mode. Otherwise any user of the containers must
+            // be able to, as with kubelets.
             let grouped = self.downward.pod.value["spec"]["securityContext"]["fsGroup"].is_number();
             self.add(&source.path, text, grouped.then_some(TOKEN_MODE))
         } else {

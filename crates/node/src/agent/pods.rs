@@ -1,4 +1,4 @@
-//! The pods of a node: who has a worker, which worker an input goes to, and when each wants to be woken.
+//! The pods of a node: their workers, which worker an input goes to, and when each wants to be woken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::pod_worker::PodWorker;
 use crate::runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 use crate::{Checkpoint, PodCheckpoint, RequestId};
 
-/// How long what was kept waits for the API server, which may want other pods by now, before it runs without one.
+/// How long checkpointed pods wait for the API server, which may want other pods by now. Then they run without it.
 const API_WAIT: Duration = Duration::from_secs(5);
 
-/// What is read of a pod: who wrote which of its fields takes up more than all the rest, and a node may have ten thousand pods.
+/// The fields to read of a pod. Managed fields are larger than all the rest, and a node may have ten thousand pods.
 const READ: Fields = Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
 
 /// How many pods are advanced in one step at most, so that a step stays short; the others have their turn in the next.
@@ -30,28 +30,28 @@ const ADVANCED_MAX: usize = 16;
 pub(super) struct Pods {
     workers: BTreeMap<Uid, PodWorker>,
     timers: DelayQueue<Uid>,
-    /// Who is advanced at the end of this step, or of the next ones.
+    /// The pods to advance at the end of this step or later ones.
     touched: Touched,
-    /// What the pods take up of the node.
+    /// The pods' total requests.
     ledger: admission::Ledger,
     /// The time of the last step.
     now: Instant,
-    /// What was kept of pods, until their workers are made.
+    /// The checkpoints of pods, until their workers exist.
     kept: Vec<PodCheckpoint>,
-    /// When what was kept runs even without an API server.
+    /// When checkpointed pods start without an API server.
     offline_at: Instant,
     /// Pods that the API server told of before workers could be made.
     arrived: BTreeMap<Uid, Arc<PodView>>,
-    /// What the runtime had at the start; `None`: it has not said yet.
+    /// The runtime's containers at the start; `None` until it reports them.
     existing: Option<BTreeMap<ContainerId, ExistingContainer>>,
-    /// Whether everything in the API was known once, and whether it is being told.
+    /// Whether a listing has ever completed, and whether one is in progress.
     synced: bool,
     listing: bool,
-    /// Whether what should not run was looked for.
+    /// Whether the agent has looked for surplus pods.
     compared: bool,
-    /// Pods told of while everything is being told, and at the start until what runs was compared with them.
+    /// The pods seen during a listing. At the start they stay until the agent has compared them with the running ones.
     seen: BTreeSet<Uid>,
-    /// Objects told of meanwhile, so that those that are gone are forgotten.
+    /// The objects seen during a listing. The agent forgets all others.
     seen_objects: BTreeSet<ObjectKey>,
     /// Pods that are removed before the node is Ready.
     leftovers: BTreeSet<Uid>,
@@ -60,9 +60,9 @@ pub(super) struct Pods {
 /// Pods of which something may have changed.
 #[derive(Debug, Default)]
 struct Touched {
-    /// Those that are to be advanced.
+    /// The pods to advance.
     waiting: BTreeSet<Uid>,
-    /// Those that may take up more or less of the node than the ledger has.
+    /// The pods whose requests may differ from the ledger.
     unsettled: BTreeSet<Uid>,
 }
 
@@ -109,12 +109,12 @@ impl Pods {
         self.offline_at = now + API_WAIT;
     }
 
-    /// Whether it is known what runs, and nothing waits to be taken over: before that there is nothing new to keep.
+    /// Whether the runtime has reported and no pod waits for adoption. Until then a checkpoint has nothing new.
     pub(super) fn has_begun(&self) -> bool {
         self.existing.is_some() && self.kept.is_empty()
     }
 
-    /// Whether what runs is what should, as far as removing goes.
+    /// Whether all surplus pods are removed.
     pub(super) fn is_clean(&self) -> bool {
         self.compared && self.leftovers.is_empty()
     }
@@ -176,14 +176,14 @@ impl Pods {
         }
     }
 
-    /// Everything in the API is about to be told.
+    /// Begins a full listing.
     pub(super) fn listing(&mut self) {
         self.listing = true;
         self.seen.clear();
         self.seen_objects.clear();
     }
 
-    /// Everything in the API was told.
+    /// Ends a full listing.
     pub(super) fn synced(&mut self, context: &mut Context<'_>) {
         self.synced = true;
         if !std::mem::replace(&mut self.listing, false) {
@@ -195,7 +195,7 @@ impl Pods {
         self.arrived.retain(|uid, _| seen.contains(uid));
         for (uid, worker) in &mut self.workers {
             worker.object_changed();
-            // What the start had is compared once it is known what runs.
+            // The first listing is compared later, once the runtime has reported its containers.
             if self.compared && !seen.contains(uid) {
                 worker.removed_from_api(context);
             }
@@ -206,7 +206,7 @@ impl Pods {
         }
     }
 
-    /// Makes the workers that can be made, and once finds what should not run.
+    /// Creates the possible workers, and once looks for surplus pods.
     fn admit(&mut self, context: &mut Context<'_>) {
         let Some(existing) = &self.existing else { return };
         if !self.synced && self.offline_at > context.now.mono {
@@ -224,7 +224,7 @@ impl Pods {
             return;
         }
         let mut arrived: Vec<_> = std::mem::take(&mut self.arrived).into_iter().collect();
-        // Who came first has the place.
+        // The oldest pod gets the room.
         arrived.sort_by(|(a, x), (b, y)| (x.metadata.creation_timestamp, a).cmp(&(y.metadata.creation_timestamp, b)));
         for (uid, pod) in arrived {
             let mut worker = PodWorker::new(pod, None, existing, context);
@@ -260,7 +260,7 @@ impl Pods {
         self.existing = Some(BTreeMap::new());
     }
 
-    /// Something happened in the runtime.
+    /// Handles an event of the runtime.
     pub(super) fn runtime(&mut self, event: RuntimeEvent, context: &mut Context<'_>) {
         match event {
             RuntimeEvent::Existing(containers) => {
@@ -301,7 +301,7 @@ impl Pods {
                 self.with(&id.pod, |worker| worker.started(&id, result, context));
             }
             RuntimeEvent::ContainerExited { id, exit } => {
-                // Whoever takes the container over once its pod is known has to find it ended.
+                // The worker that later adopts the container must find it ended.
                 let found = self.existing.as_mut().and_then(|existing| existing.get_mut(&id));
                 if let Some(found) = found.filter(|_| !self.workers.contains_key(&id.pod)) {
                     found.exit = Some(exit.clone());
@@ -340,7 +340,7 @@ impl Pods {
         self.with(uid, |worker| worker.answered(id, response, context));
     }
 
-    /// Advances whoever was told something or whose time has come.
+    /// Advances the workers that got an input or are due.
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {
         self.now = context.now.mono;
         self.admit(context);
@@ -365,7 +365,7 @@ impl Pods {
         }
     }
 
-    /// What to keep.
+    /// The state to keep across a restart.
     pub(super) fn checkpoint(&self, now: Now, objects: &Objects) -> Checkpoint {
         let wanted = |key: &ObjectKey| {
             [RUNTIME_CLASSES, SERVICES].contains(&key.resource) || self.workers.values().any(|worker| worker.reads(key))

@@ -1,4 +1,4 @@
-//! A container's image: which policy, what is said, and when to try again.
+//! A container's image: pull policy, Events and retries.
 //!
 //! Source of the texts: the kubelet's image manager.
 
@@ -31,7 +31,7 @@ impl Container {
         }
     }
 
-    /// Tries to have the image, when it is time to.
+    /// Asks for the image when a pull is due.
     pub(crate) fn advance_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let now = context.now.mono;
         match self.step {
@@ -45,7 +45,7 @@ impl Container {
         }
     }
 
-    /// Whether its image can still say what makes the pod's sandbox, because it is not created yet.
+    /// Whether the container's image can still decide the sandbox's runtime, because the container is not created yet.
     pub(crate) fn may_decide(&self) -> bool {
         matches!(self.step, Step::Idle | Step::Pulling { .. } | Step::PullBackOff { .. } | Step::Pulled)
     }
@@ -150,7 +150,7 @@ impl Container {
         };
         let Some((event_reason, event, message)) = message else { return };
         let now = context.now.mono;
-        // What does not change by trying is said once; a failed pull each time.
+        // A permanent error is reported once, a failed pull each time.
         let is_pull = matches!(error, ImageError::Pull(_) | ImageError::OtherKind(..));
         if is_pull || before != Some(reason) {
             self.event(pod, context, EventType::Warning, event_reason, event);

@@ -10,13 +10,13 @@ use crate::pod_spec::seconds;
 use crate::probe;
 use crate::runtime::{ProbeAction, RuntimeCommand};
 
-/// What a container has at least, after its `preStop` hook, to end by itself.
+/// The least time that a container has to exit after its `preStop` hook.
 const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
 /// How long a `postStart` hook over HTTP may take; Kubernetes names no limit, but a hook without one would never be reported.
 const POST_START_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What a hook does.
+/// The action of a hook.
 enum Hook {
     Run(ProbeAction),
     Sleep(Duration),
@@ -70,8 +70,7 @@ impl Container {
         }
     }
 
-    /// Takes a container over that has run for a while. What was known of it holds until a probe says otherwise: an agent that starts
-    /// again takes no container from its services.
+    /// Adopts a running container. Its last probe results hold until new ones arrive, so an agent's restart removes no endpoint.
     pub(super) fn resume_probing(&mut self, now: Instant, ran: Duration, started: bool, ready: bool) {
         self.began = now;
         self.ran_before = ran;
@@ -327,7 +326,7 @@ impl Container {
         }
     }
 
-    /// Its image changed in the spec: what runs is replaced, what failed is tried again at once.
+    /// Handles a new image in the spec: replaces a running container, and retries a failed one at once.
     pub(crate) fn change_image(
         &mut self,
         spec: &k8s_openapi::api::core::v1::Container,

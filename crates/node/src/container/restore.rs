@@ -1,4 +1,4 @@
-//! A container from before the agent started: what was kept of it, and what its Kubernetes status says.
+//! Restores a container from its checkpoint and its Kubernetes status.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::restart::CrashLoop;
 use crate::runtime::{ExistingContainer, RuntimeKind};
 use crate::{NodeConfig, Termination};
 
-/// What is said of a container that was not found again.
+/// The message for a container that the agent did not find again.
 const NOT_FOUND: &str = "The container could not be located after the node restarted";
 
 impl Container {
-    /// What to keep of it.
+    /// The container's checkpoint.
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
         let backoff = self.crash_loop.entry().map(|(wait, charged)| {
             (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), now.wall - now.mono.saturating_since(charged))
@@ -35,8 +35,8 @@ impl Container {
         }
     }
 
-    /// Becomes what it was. A running container that the runtime still has is taken over;
-    /// one that it lost starts again as the policy says, without a wait, because it did not fail.
+    /// Restores the container. The agent adopts it if the runtime still runs it. A lost container restarts by its
+    /// policy without back-off, because it did not fail.
     pub(crate) fn restore(
         &mut self,
         kept: ContainerCheckpoint,
@@ -153,7 +153,7 @@ pub(crate) fn from_status(status: &Value, name: &str, config: &NodeConfig) -> Op
     })
 }
 
-/// What ran a container, by its status.
+/// A container's runtime, by its status.
 pub(crate) fn runtime_of_container(status: &Value, config: &NodeConfig) -> Option<RuntimeKind> {
     let ids = [&status["containerID"], &status["state"]["terminated"]["containerID"]];
     let (scheme, _) = ids.into_iter().find_map(|id| id.as_str()?.split_once("://"))?;

@@ -1,4 +1,4 @@
-//! What a container does on a fake node when no script says it: what its pod expects of it, or what the pod's annotations say.
+//! The default behaviour of a container on a fake node, derived from its pod's spec and annotations.
 //!
 //! The names of time and use are kwok's, so that manifests for its nodes work here
 //! (<https://kwok.sigs.k8s.io/docs/user/resource-usage-configuration/>).
@@ -15,16 +15,16 @@ use crate::runtime::{ContainerSpec, Course};
 const DELAY: &str = "pod-complete.stage.kwok.x-k8s.io/delay";
 /// With which code they end.
 const EXIT_CODE: &str = "coracle.dev/exit-code";
-/// What each of them uses, as quantities: `250m`, `64Mi`.
+/// The usage of each container, as quantities: `250m`, `64Mi`.
 const CPU: &str = "kwok.x-k8s.io/usage-cpu";
 const MEMORY: &str = "kwok.x-k8s.io/usage-memory";
-/// What the annotations of use have in common.
+/// The prefix of the usage annotations.
 pub(super) const USAGE: &str = "kwok.x-k8s.io/usage-";
 
-/// How long a container runs that is to come to an end.
+/// The run time of a container that is meant to complete.
 const COMPLETES_AFTER: Duration = Duration::from_secs(1);
 
-/// What a container uses.
+/// A container's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
     /// Thousandths of a core.
@@ -49,7 +49,7 @@ pub(super) fn script(spec: &ContainerSpec) -> Result<Script, String> {
     })
 }
 
-/// What a pod's annotations say that each of its containers uses; `None` without any.
+/// The usage of each container by its pod's annotations; `None` without any.
 pub(super) fn load(annotations: &BTreeMap<String, String>) -> Result<Option<Load>, String> {
     let amount = |text: &str| text.parse::<Quantity>().ok().filter(|amount| *amount >= Quantity::ZERO);
     let (cpu, memory) = (read(annotations, CPU, "quantity", amount)?, read(annotations, MEMORY, "quantity", amount)?);

@@ -1,4 +1,4 @@
-//! What the API server is told of a pod: its status, one patch at a time, and at the end that it may go.
+//! Reports a pod to the API server: its status, one patch at a time, and finally its deletion.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::status::{Condition, StatusParts};
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// What is read of an answer.
+/// The fields to read of an answer.
 const VERSION: Fields = Fields::Only(&[("metadata", Fields::Only(&[("resourceVersion", Fields::All)]))]);
 
-/// What was sent and what came of it.
+/// The state of a pod's status reports.
 #[derive(Debug)]
 pub(super) struct Report {
     conditions: Vec<Condition>,
@@ -29,7 +29,7 @@ pub(super) struct Report {
     /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
     backoff: Backoff,
-    /// When what is new goes out: once nothing else happens, or after a refusal.
+    /// When the next patch is due: once nothing else happens, or after a refusal.
     due: Option<Instant>,
     /// The status was final before the agent started: it stays as it is.
     frozen: bool,
@@ -44,7 +44,7 @@ enum Sent {
 }
 
 impl Report {
-    /// Nothing was sent yet; `status` is what the API server has.
+    /// A report before its first patch. `status` is the API server's current one.
     pub(super) fn new(status: &Value) -> Self {
         Self {
             conditions: Condition::known(status),
@@ -62,8 +62,7 @@ impl Report {
         self.frozen = true;
     }
 
-    /// The pod changed in the API: what somebody else wrote over a condition of this node's (that a pod is not Ready because its
-    /// node was not heard of) is put right again.
+    /// Restores the node's conditions if another writer changed them. A controller marks a pod as not Ready after its node's silence.
     pub(super) fn compare(&mut self, revision: Revision, status: &Value) {
         let Some(own) = self.acknowledged.as_ref().filter(|_| revision > self.revision) else { return };
         let list = |status: &Value| status["conditions"].as_array().cloned().unwrap_or_default();
@@ -80,7 +79,7 @@ impl Report {
 }
 
 impl PodWorker {
-    /// Sends what is new, once nothing else happens and no answer is waited for: what has come together meanwhile goes in one.
+    /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
         if self.gone || self.report.deleted || self.report.in_flight.is_some() {

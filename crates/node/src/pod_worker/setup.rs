@@ -1,4 +1,4 @@
-//! What a pod needs around its containers: an address, a sandbox, volumes; and giving them back.
+//! Acquires and releases a pod's address, sandbox and volumes.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -36,11 +36,11 @@ pub(super) enum Sandbox {
 /// One volume.
 #[derive(Debug)]
 pub(super) struct VolumeState {
-    /// What was last given to the runtime, or why nothing could be.
+    /// The contents last given to the runtime, or the error that prevented it.
     wanted: Result<VolumeSource, String>,
     /// Whether the runtime has it.
     written: bool,
-    /// When to try again what the runtime refused.
+    /// When to retry after the runtime's refusal.
     retry: Option<Instant>,
 }
 
@@ -127,8 +127,8 @@ impl PodWorker {
         context.command(RuntimeCommand::CreateSandbox(sandbox));
     }
 
-    /// Which runtime makes the pod's sandbox: the one that its RuntimeClass or annotation asks for, the node's only one, the one that was
-    /// found out before, or the one that its images are for; `None` while these are not known.
+    /// Chooses the sandbox's runtime. The RuntimeClass or annotation decides, then the node's only runtime, an earlier choice, and
+    /// finally the images. `None` while the images are unknown.
     fn decide_runtime(&mut self, context: &Context<'_>) -> Result<Option<RuntimeKind>, String> {
         let asked = self.asked_runtime(context)?.or_else(|| context.shared.config.only_runtime());
         if let Some(runtime) = asked {
@@ -141,8 +141,8 @@ impl PodWorker {
         Ok(self.runtime)
     }
 
-    /// It is known what makes the pod's sandbox, and whether that was asked for: then it runs all of its containers. It does so as well
-    /// where it is WebAssembly's, whose network no other container could be in.
+    /// Records the sandbox's runtime. A requested runtime runs all containers. So does WebAssembly, because no other container can join
+    /// its network.
     pub(super) fn set_runtime(&mut self, runtime: RuntimeKind, is_asked: bool) {
         self.runtime = Some(runtime);
         self.only = (is_asked || runtime == RuntimeKind::Wasm).then_some(runtime);
@@ -151,8 +151,8 @@ impl PodWorker {
         }
     }
 
-    /// The runtime whose sandbox takes all of the pod's containers. One container of processes decides it, so nobody waits for the images
-    /// behind it; that there is none is known when all are. Where none can say it any more the node's first runtime does.
+    /// The runtime whose sandbox fits all containers. The first OCI image decides at once. WebAssembly needs all images to be known. If
+    /// no image can decide any more, the node's first runtime wins.
     fn runtime_of_images(&self, context: &Context<'_>) -> Option<RuntimeKind> {
         let mut deciding = self.containers.iter().filter(|container| container.may_decide()).peekable();
         if deciding.peek().is_none() {
@@ -165,7 +165,7 @@ impl PodWorker {
         known.into_iter().collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
-    /// Has the first image of those that are not known yet: together they say what makes the sandbox.
+    /// Asks for the first unknown image, because the images choose the sandbox's runtime.
     fn ask_image(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let unknown = |container: &&mut Container| container.may_decide() && container.runtime_of_image().is_none();
@@ -200,7 +200,7 @@ impl PodWorker {
         Ok(asked)
     }
 
-    /// The sandbox is there, or why not.
+    /// Takes the result of creating the sandbox.
     pub(crate) fn sandbox_created(&mut self, result: Result<(), String>, context: &mut Context<'_>) {
         if self.sandbox != Sandbox::Creating {
             return;
@@ -224,7 +224,7 @@ impl PodWorker {
         !context.shared.config.service_account_tokens || self.tokens.request(&self.pod, context)
     }
 
-    /// Gives the runtime every volume whose contents are new. What fails is told once, until it fails otherwise.
+    /// Gives the runtime every volume whose contents are new. Reports each distinct failure once.
     pub(super) fn refresh_volumes(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let now = context.now.mono;
@@ -258,7 +258,7 @@ impl PodWorker {
         context.event(&self.pod, None, EventType::Warning, reasons::FAILED_MOUNT, message);
     }
 
-    /// A volume is there, or why not.
+    /// Takes the result of writing a volume.
     pub(crate) fn volume_written(&mut self, name: &str, result: Result<(), String>, context: &mut Context<'_>) {
         let Some(volume) = self.volumes.get_mut(name) else { return };
         match result {
@@ -297,7 +297,7 @@ impl PodWorker {
     }
 }
 
-/// What made a pod's sandbox, by the ids that its status has of its containers: some may be WebAssembly beside those of processes.
+/// The runtime of a pod's sandbox, by the container ids in its status. The pod may mix both runtimes.
 pub(super) fn runtime_of(status: &Value, config: &NodeConfig) -> Option<RuntimeKind> {
     let lists = ["initContainerStatuses", "containerStatuses"];
     let found = lists.into_iter().flat_map(|list| status[list].as_array().into_iter().flatten());

@@ -14,21 +14,21 @@ use crate::RequestId;
 use crate::context::{Context, Purpose};
 use crate::pod_spec::PodView;
 
-/// How long a token is asked for when nothing is said, in seconds.
+/// The default lifetime of a token, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;
-/// A token is asked for anew when so much of its time is over, or after a day (as kubelets do).
+/// The node renews a token after this share of its lifetime, or after a day (as kubelets do).
 const REFRESH_PERCENT: u32 = 80;
 const REFRESH_MAX: Duration = Duration::from_hours(24);
 /// How long to wait before a token that could not be had is asked for again.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// What tells the tokens of a pod apart: audience and seconds.
+/// The key of a pod's token: audience and seconds.
 pub(crate) type TokenKey = (String, i64);
 
 /// A token as it is kept across restarts of the agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenCheckpoint {
-    /// For whom; empty: the API server.
+    /// The audience; empty: the API server.
     pub audience: String,
     /// For how long it was asked for.
     pub seconds: i64,
@@ -53,7 +53,7 @@ struct Token {
     asked: Option<RequestId>,
 }
 
-/// What a projection asks for.
+/// The key of the token that a projection requests.
 pub(crate) fn key_of(source: &ServiceAccountTokenProjection) -> TokenKey {
     (source.audience.clone().unwrap_or_default(), source.expiration_seconds.unwrap_or(SECONDS_DEFAULT))
 }
@@ -90,7 +90,7 @@ impl Tokens {
         self.by_key.values().filter(|token| token.asked.is_none()).map(|token| token.due).min()
     }
 
-    /// Asks for what is missing or due; says whether every token is there or refused.
+    /// Requests missing and due tokens. Returns whether every token is present or refused.
     pub(super) fn request(&mut self, pod: &PodView, context: &mut Context<'_>) -> bool {
         for key in keys(pod) {
             let now = context.now;
@@ -119,7 +119,7 @@ impl Tokens {
             }
             (why, _) => {
                 let why = why.unwrap_or_else(|| "the answer has no token".into());
-                // A token that is still there goes on being used.
+                // The pod keeps using its existing token.
                 if token.text.as_ref().map_or(true, String::is_empty) {
                     token.text = Err(format!("failed to fetch token: {why}"));
                 }
@@ -130,7 +130,7 @@ impl Tokens {
     }
 }
 
-/// After how long a token that was asked for so many seconds is asked for anew.
+/// The time until the renewal of a token with this lifetime.
 fn refresh(seconds: i64) -> Duration {
     let whole = Duration::from_secs(seconds.unsigned_abs());
     (whole * REFRESH_PERCENT / 100).min(REFRESH_MAX)

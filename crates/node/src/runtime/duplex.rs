@@ -1,4 +1,4 @@
-//! A two-way byte stream in memory: what an in-process connection is made of.
+//! A two-way byte stream in memory, for in-process connections.
 //!
 //! Each direction is a bounded queue. A reader that stops reading stops the writer, so a stream holds at most twice its capacity.
 
@@ -12,9 +12,9 @@ use futures_io::{AsyncRead, AsyncWrite};
 
 use super::ByteStream;
 
-/// Two ends of a stream: what is written at one is read at the other, at most `capacity` bytes (at least one) ahead in each direction.
+/// The two ends of a stream. Each direction buffers at most `capacity` bytes, and at least one.
 ///
-/// Closing an end lets the other read what was written and then end of file; dropping it also fails the other's writes.
+/// Closing an end lets the other read the buffered bytes and then end of file; dropping it also fails the other's writes.
 pub fn duplex(capacity: usize) -> (ByteStream, ByteStream) {
     let there = Arc::new(Queue::new(capacity));
     let back = Arc::new(Queue::new(capacity));
@@ -35,7 +35,7 @@ struct State {
     bytes: VecDeque<u8>,
     /// Nothing more will be written.
     write_closed: bool,
-    /// Nobody will read.
+    /// The reader is gone.
     read_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,

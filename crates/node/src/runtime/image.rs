@@ -1,4 +1,4 @@
-//! Images at the port: what is asked for, with whose credentials, and what comes of it.
+//! The image types of the runtime port: pull policies, credentials and results.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ pub struct PullId(pub u64);
 pub enum PullPolicy {
     /// Ask the registry whether there is a newer one.
     Always,
-    /// Fetch only what is not there.
+    /// Fetch only a missing image.
     IfNotPresent,
     /// Never fetch.
     Never,
@@ -31,7 +31,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// What docker calls a user who has an identity token in the place of a name and a password.
+    /// Docker's user name for a login with an identity token instead of a password.
     pub const TOKEN_USER: &str = "<token>";
 
     /// A user with an identity token.
@@ -39,7 +39,7 @@ impl Login {
         Self { username: Self::TOKEN_USER.to_owned(), password: token }
     }
 
-    /// The identity token, where that is what the user has.
+    /// The identity token, if the login has one.
     pub fn identity_token(&self) -> Option<&str> {
         (self.username == Self::TOKEN_USER).then_some(self.password.as_str())
     }
@@ -66,7 +66,7 @@ pub struct ImageInfo {
     /// How long it took with waiting for other pulls to end, in milliseconds; zero when it was there.
     #[serde(default)]
     pub waited_millis: u64,
-    /// What runs it: how an image says which runtime its pod has, where the pod says nothing.
+    /// The image's runtime, which applies if the pod names none.
     pub runtime: RuntimeKind,
     /// The user that it runs as where the pod says none, as the image names it (`1000`, `web:web`); empty: root.
     #[serde(default)]
@@ -93,12 +93,11 @@ impl ImageInfo {
 pub enum ImageError {
     /// The name is no image reference: `InvalidImageName`.
     InvalidName(String),
-    /// It is not there and may not be fetched: `ErrImageNeverPull`.
+    /// The image is absent and may not be fetched: `ErrImageNeverPull`.
     NeverPull,
     /// It could not be fetched: `ErrImagePull`, then `ImagePullBackOff`.
     Pull(String),
-    /// It is there and of a kind that another runtime runs; the sentence says so. Where no runtime is left to ask it is as
-    /// [`Self::Pull`].
+    /// The image exists but needs another runtime. If no runtime is left to ask, this counts as [`Self::Pull`].
     OtherKind(RuntimeKind, String),
 }
 
@@ -114,12 +113,12 @@ impl ImageError {
     }
 }
 
-/// An image that a node holds, for deciding what to remove.
+/// An image that a node holds, for image collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredImage {
-    /// As [`ImageInfo::id`] has it; what [`super::RuntimeCommand::RemoveImage`] names.
+    /// The id, as in [`ImageInfo::id`] and [`super::RuntimeCommand::RemoveImage`].
     pub id: String,
-    /// What removing it gives back, in bytes.
+    /// The bytes that its removal frees.
     pub size: u64,
 }
 
@@ -128,6 +127,6 @@ pub struct StoredImage {
 pub struct DiskUse {
     /// The size of the file system, in bytes.
     pub capacity: u64,
-    /// What of it may still be written to, in bytes.
+    /// The free bytes.
     pub available: u64,
 }

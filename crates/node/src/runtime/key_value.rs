@@ -1,4 +1,4 @@
-//! What guests ask of the cluster's key-value store, and what they are answered: plain data, carried by the host.
+//! The calls and answers of the guests' key-value store: plain data, carried by the host.
 
 use std::pin::Pin;
 
@@ -13,26 +13,26 @@ pub enum KeyValueCall {
     Get(Vec<String>),
     /// Writes all of them or none: [`KeyValueAnswer::Done`]. Of a key that is there twice the last counts.
     Set(Vec<(String, Bytes)>),
-    /// Removes all of them; what is not there is nothing to remove: [`KeyValueAnswer::Done`].
+    /// Removes the keys and ignores missing ones: [`KeyValueAnswer::Done`].
     Delete(Vec<String>),
     /// The next keys behind a cursor that an earlier answer gave: [`KeyValueAnswer::Keys`].
     Keys {
         /// The cursor; `None`: from the first on.
         after: Option<u64>,
     },
-    /// Adds to the number that is there in decimal, or to 0: [`KeyValueAnswer::Number`], what it is then.
+    /// Adds to the stored decimal number, or to 0. [`KeyValueAnswer::Number`] has the sum.
     Increment {
         /// The key.
         key: String,
-        /// What is added.
+        /// The amount to add.
         delta: u64,
     },
 }
 
-/// What came of a call.
+/// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyValueAnswer {
-    /// It is done, durably.
+    /// The write is durable.
     Done,
     /// A value for each key that was asked for; `None`: it is not there.
     Values(Vec<Option<Bytes>>),
@@ -47,7 +47,7 @@ pub enum KeyValueAnswer {
     Number(u64),
 }
 
-/// Why a call came to nothing.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyValueError {
     /// There cannot be a bucket of this name.
@@ -56,7 +56,7 @@ pub enum KeyValueError {
     /// The pod may not use it.
     #[error("access denied")]
     AccessDenied,
-    /// Anything else; the sentence is what the guest is told.
+    /// Any other failure, with the message for the guest.
     #[error("{0}")]
     Other(String),
 }

@@ -1,4 +1,4 @@
-//! A port that somebody keeps open.
+//! A handle that keeps a port open.
 
 use std::fmt::Debug;
 
@@ -10,12 +10,12 @@ pub struct OpenPort {
 }
 
 impl OpenPort {
-    /// One that closes when `keeper` is dropped.
+    /// A port that closes when `keeper` is dropped.
     pub fn new(port: u16, keeper: impl Debug + Send + Sync + 'static) -> Self {
         Self { port, _keeper: Box::new(keeper) }
     }
 
-    /// Which one it is.
+    /// The port's number.
     pub fn port(&self) -> u16 {
         self.port
     }

@@ -7,7 +7,7 @@ use coracle_api::Uid;
 
 use super::OpenError;
 
-/// What a session is.
+/// The kind of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionKind {
     /// Another program beside the container's own: the command and its arguments, at least one.
@@ -23,7 +23,7 @@ pub struct SessionSpec {
     pub pod: Uid,
     /// The container's name in the pod.
     pub container: String,
-    /// What it is.
+    /// The session's kind.
     pub kind: SessionKind,
     /// Whether the client writes.
     pub stdin: bool,
@@ -44,9 +44,9 @@ pub struct TerminalSize {
     pub height: u16,
 }
 
-/// Bytes that come.
+/// A source of bytes.
 pub type ByteReader = Pin<Box<dyn futures_io::AsyncRead + Send>>;
-/// Bytes that go.
+/// A sink of bytes.
 pub type ByteWriter = Pin<Box<dyn futures_io::AsyncWrite + Send>>;
 /// Tells a terminal its new size; it does not wait.
 pub type Resize = Box<dyn FnMut(TerminalSize) + Send>;
@@ -55,7 +55,7 @@ pub type SessionExit = Pin<Box<dyn Future<Output = Result<i32, OpenError>> + Sen
 /// A session that is being opened.
 pub type Opening = Pin<Box<dyn Future<Output = Result<Session, OpenError>> + Send>>;
 
-/// An open session. What a runtime owes:
+/// An open session. A runtime guarantees:
 ///
 /// - It is with the instance of the container that runs when it is opened; where none runs, opening fails.
 /// - Exactly the streams that were asked for are there. With `tty` there is no `stderr`: a terminal has one output.

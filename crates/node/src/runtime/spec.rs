@@ -1,4 +1,4 @@
-//! What a runtime is given to make sandboxes, volumes and containers of. Plain data; what it means is decided before.
+//! The specs of sandboxes, volumes and containers. They are plain data, and the agent has made all decisions.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::ContainerId;
 
-/// What makes a pod's sandbox and runs its containers: one of a node's runtimes.
+/// One of a node's runtimes, which makes sandboxes and runs containers.
 ///
-/// The agent decides it. A RuntimeClass or an annotation says it for all of a pod, or the node has one runtime only; else each image says
-/// what runs its container, by [`crate::runtime::ImageInfo::runtime`]. One container of processes makes the sandbox one for processes,
-/// and WebAssembly beside it is a guest there: the order of these is which sandbox takes the others' containers.
+/// The agent chooses it. A RuntimeClass, an annotation or the node's only runtime decides for the whole pod. Otherwise each image decides
+/// for its container, by [`crate::runtime::ImageInfo::runtime`]. One OCI container makes the sandbox Docker's, and WebAssembly joins it.
+/// So the greatest variant in a pod owns the sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RuntimeKind {
@@ -23,7 +23,7 @@ pub enum RuntimeKind {
     Container,
 }
 
-/// The pod that containers share: its names, its address, and what it shares with its node.
+/// The pod that containers share: its names, its address, and the namespaces shared with its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
     /// Which runtime makes it, and has the pod's address. Another one that is given it runs containers in that one's network, and asks
@@ -42,11 +42,11 @@ pub struct Sandbox {
     pub host_names: Vec<String>,
     /// The pod's address, chosen by the agent out of its node's range.
     pub address: IpAddr,
-    /// The service account's name, for what is kept per account.
+    /// The service account's name, for per-account data.
     pub service_account: String,
-    /// What its processes share with the node and with each other.
+    /// The namespaces that its processes share with the node and with each other.
     pub namespaces: Namespaces,
-    /// What its resolver is told; names are found in the process where there is no resolver.
+    /// The resolver configuration. A runtime without a resolver looks names up in the process.
     pub resolver: Resolver,
     /// `hostAliases`: lines of its hosts file beside its own name.
     pub hosts: Vec<HostAlias>,
@@ -137,7 +137,7 @@ pub struct VolumeFile {
     pub mode: u32,
 }
 
-/// What a volume is made of.
+/// The source of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeSource {
     /// A directory of the pod's own that starts empty and is removed with the pod.
@@ -151,7 +151,7 @@ pub enum VolumeSource {
     HostPath {
         /// The path on the node.
         path: String,
-        /// `hostPath.type`: what has to be there or is made; empty: nothing is looked at.
+        /// `hostPath.type`: the kind of file to expect or create; empty: no check.
         expects: String,
     },
     /// Exactly these files, replaced as a whole whenever the command is given again.
@@ -222,29 +222,29 @@ pub enum Profile {
     RuntimeDefault,
     /// None.
     Unconfined,
-    /// One of the node's, by its name.
+    /// A profile of the node, by its name.
     Localhost(String),
 }
 
 /// A container's standard input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terminal {
-    /// `stdin`: it stays open for who attaches.
+    /// `stdin`: it stays open for attaching clients.
     pub stdin: bool,
-    /// `stdinOnce`: it is closed when the first who attached leaves.
+    /// `stdinOnce`: it is closed when the first attached client leaves.
     pub stdin_once: bool,
     /// `tty`: it is a terminal, and the output with it.
     pub tty: bool,
 }
 
-/// What a container may use. `None` is no limit.
+/// A container's resource limits. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// Bytes of memory; a container that grows beyond ends as `OOMKilled`.
     pub memory: Option<u64>,
     /// Thousandths of a core.
     pub cpu_millis: Option<u64>,
-    /// `requests.cpu` in thousandths of a core: the weight among those that want more than there is.
+    /// `requests.cpu` in thousandths of a core: the container's weight under contention.
     pub cpu_weight: u64,
     /// Instructions for the container's whole life (`limits."coracle.dev/fuel"`).
     pub fuel: Option<u64>,
@@ -256,7 +256,7 @@ pub struct Limits {
     pub processes: Option<u32>,
 }
 
-/// What a container is to its pod. Programs know by themselves whether they end; a runtime that only pretends to run them goes by this.
+/// A container's expected course. Only a fake runtime needs it, because real programs decide when they end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Course {
     /// It runs until it is stopped.
@@ -270,7 +270,7 @@ pub enum Course {
     Accompanies,
 }
 
-/// What a pod's programs may know of it beside its names and address, where a runtime has a way to tell them.
+/// Further metadata of a pod, for runtimes that can show it to programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodMetadata {
     /// The node's name.
@@ -286,7 +286,7 @@ pub struct PodMetadata {
 pub struct ContainerSpec {
     /// Which instance.
     pub id: ContainerId,
-    /// What runs it; `None`: what made the sandbox.
+    /// The container's runtime; `None`: the sandbox's.
     #[serde(default)]
     pub runtime: Option<RuntimeKind>,
     /// The image as the pod names it.
@@ -316,7 +316,7 @@ pub struct ContainerSpec {
     /// Its pod.
     #[serde(default)]
     pub pod: PodMetadata,
-    /// What it is to its pod.
+    /// The container's expected course.
     #[serde(default)]
     pub course: Course,
 }

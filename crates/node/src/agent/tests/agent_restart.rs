@@ -1,4 +1,4 @@
-//! What an agent that starts again makes of what it kept and finds.
+//! How a restarted agent combines its checkpoint with the running containers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a container needs before it runs: its image, its environment, its volumes.
+//! A container's prerequisites: its image, its environment, its volumes.
 
 use expect_test::expect;
 use serde_json::json;

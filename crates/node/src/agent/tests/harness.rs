@@ -1,4 +1,4 @@
-//! A world of one agent: a scripted runtime, an API server that keeps what it is told, and a clock that the test moves.
+//! A world of one agent: a scripted runtime, an API server that stores every write, and a clock that the test moves.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -149,13 +149,13 @@ impl Harness {
         harness
     }
 
-    // What the world does.
+    // The behaviour of the world.
 
     pub(super) fn script(&mut self, image: &str, script: Script) {
         self.runtime.script(image, script);
     }
 
-    /// Every pod has so much in its volumes from now on.
+    /// Sets every pod's usage of this volume.
     pub(super) fn stores(&mut self, volume: &str, bytes: u64) {
         let volumes = BTreeMap::from([(volume.to_owned(), bytes)]);
         self.runtime.store(StorageUse { volumes, containers: BTreeMap::new() });
@@ -176,8 +176,7 @@ impl Harness {
         self.volume_refusal = why.map(str::to_owned);
     }
 
-    /// Asking for a token fails so from now on; `None`: it succeeds.
-    /// The runtime does not answer whoever asks for a sandbox.
+    /// Makes the runtime leave requests for sandboxes unanswered.
     pub(super) fn sandboxes_wait(&mut self) {
         self.sandboxes_wait = true;
     }
@@ -236,7 +235,7 @@ impl Harness {
         self.store(key, pod);
     }
 
-    /// A pod goes away while nobody tells the agent.
+    /// Deletes a pod without telling the agent.
     pub(super) fn forget(&mut self, name: &str) {
         self.objects.remove(&ObjectKey::new(PODS, "default", name));
     }
@@ -256,7 +255,7 @@ impl Harness {
         self.remove(&ObjectKey::new(NODES, "", "node-1"));
     }
 
-    /// The process dies and starts again, with what it kept and another monotonic clock.
+    /// The process dies and starts again, with its checkpoint and another monotonic clock.
     pub(super) fn restart(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.begin_anew(checkpoint);
@@ -282,7 +281,7 @@ impl Harness {
         self.restart_agent_without_checkpoint();
     }
 
-    /// The agent starts again from what it kept, and its containers go on.
+    /// The agent starts again from its checkpoint, and its containers go on.
     pub(super) fn restart_agent(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.restart_agent_with(checkpoint);
@@ -297,7 +296,7 @@ impl Harness {
         self.tell_everything();
     }
 
-    /// The agent starts again from what it kept, and nobody tells it anything yet.
+    /// The agent restarts from its checkpoint and gets no listing yet.
     pub(super) fn restart_agent_untold(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.begin_agent(checkpoint);
@@ -311,7 +310,7 @@ impl Harness {
     }
 
     fn begin_anew(&mut self, checkpoint: Option<Checkpoint>) {
-        // What is kept is kept as bytes.
+        // A checkpoint must survive serialization.
         let checkpoint =
             checkpoint.map(|checkpoint| serde_json::from_slice(&serde_json::to_vec(&checkpoint).unwrap()).unwrap());
         self.sequence += 1;
@@ -518,7 +517,7 @@ impl Harness {
         Response::json(201, json!({"status": {"token": token}}).to_string())
     }
 
-    // What tests look at.
+    // Observations for tests.
 
     pub(super) fn has(&self, name: &str) -> bool {
         self.objects.contains_key(&ObjectKey::new(PODS, "default", name))

@@ -1,4 +1,4 @@
-//! Whose password an image is pulled with, and which Events tell of it.
+//! The credentials and Events of image pulls.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

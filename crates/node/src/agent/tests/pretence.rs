@@ -1,4 +1,4 @@
-//! What containers do on a node that only pretends, where no script says it.
+//! The default behaviour of containers on a fake node.
 
 use coracle_api::resources::PODS;
 use coracle_api::{Attributes, Object, ObjectKey, Revision};

@@ -1,4 +1,4 @@
-//! When a container is ready, and what its pod says of that.
+//! The readiness of containers and of their pods.
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ fn an_agent_that_starts_again_takes_no_pod_from_its_services() {
     h.restart_agent();
     h.advance(secs(30));
     assert_eq!(h.readiness(), ready);
-    // What the agent kept may be a moment older than what it told.
+    // The checkpoint may be slightly older than the reported status.
     h.restart_agent_without_checkpoint();
     h.advance(secs(30));
     assert_eq!(h.readiness(), ready);

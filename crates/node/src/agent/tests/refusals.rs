@@ -1,4 +1,4 @@
-//! What a node does not take, and how it says so.
+//! The pods that a node refuses, and its messages.
 
 use coracle_api::resources::RUNTIME_CLASSES;
 use expect_test::expect;

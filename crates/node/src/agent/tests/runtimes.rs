@@ -1,4 +1,4 @@
-//! Which of a node's runtimes runs a pod, and what follows for its sandbox.
+//! Which of a node's runtimes runs a pod, and the effect on its sandbox.
 
 use coracle_api::resources::RUNTIME_CLASSES;
 use expect_test::expect;
