@@ -19,7 +19,7 @@ use crate::{Connect, authority, open};
 const ANSWER_MAX: usize = 4 << 10;
 /// gRPC's own number for a method that is not there.
 const UNIMPLEMENTED: &str = "12";
-/// What a service answers, by number.
+/// The serving statuses, by number.
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 pub(crate) async fn probe(

@@ -21,7 +21,7 @@ use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 
 use crate::{Connect, authority, open, rooted};
 
-/// What is asked for.
+/// The request of an HTTP probe.
 #[derive(Debug)]
 pub(crate) struct Get<'a> {
     pub(crate) host: Option<&'a str>,
@@ -34,7 +34,7 @@ pub(crate) struct Get<'a> {
 enum Failed {
     /// The probe cannot be made as the pod asks for it.
     Request(String),
-    /// Nobody answered.
+    /// The server did not answer.
     Transport(String),
 }
 
@@ -92,7 +92,7 @@ async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empt
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(transport)?;
     let answer = sender.send_request(request);
     tokio::pin!(connection, answer);
-    // The connection is driven until the answer's head is there; the body is nobody's.
+    // The connection is driven until the answer's head is there; the probe ignores the body.
     tokio::select! {
         biased;
         answer = &mut answer => Ok(answer.map_err(transport)?.status().as_u16()),

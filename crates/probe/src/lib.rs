@@ -1,7 +1,7 @@
 //! Probes over a pod's network: HTTP, HTTPS, TCP and gRPC, the same for every runtime. Texts are the kubelet's.
 //!
-//! How a connection is opened is the runtime's: this crate is given a way to, and knows neither sockets nor pods. When and how often
-//! something is probed, and what follows, is decided in `coracle-node`.
+//! The runtime opens the connections, so this crate knows neither sockets nor pods. `coracle-node` schedules the probes and acts on
+//! their results.
 
 mod grpc;
 mod http;
