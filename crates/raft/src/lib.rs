@@ -1,7 +1,7 @@
 //! Consensus: one [`Member`] of a Raft group, as a pure machine around the `raft` crate, whose types stay inside.
 //!
 //! Entries are bytes: this crate does not know Kubernetes. It reads no clock and draws nothing of its own: time and a seeded
-//! generator are arguments. What must be durable, sent or applied is returned as data.
+//! generator are arguments. It returns batches to persist, messages to send and entries to apply as data.
 
 mod log;
 mod member;

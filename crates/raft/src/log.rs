@@ -15,9 +15,9 @@ pub(crate) struct Log {
     base: SnapshotMark,
     entries: VecDeque<Entry>,
     hard_state: HardState,
-    /// The last snapshot, which can be sent; the raft crate begins with who was in the group then.
+    /// The last snapshot, which can be sent; the raft crate begins with its membership.
     snapshot: SnapshotPointer,
-    /// Somebody is to get a snapshot who was not in the group at the time of the last one.
+    /// A member needs a snapshot, and was not in the group of the last one.
     wanted: Cell<bool>,
 }
 
@@ -26,7 +26,7 @@ impl Log {
         Self { base, entries: VecDeque::new(), hard_state, snapshot, wanted: Cell::new(false) }
     }
 
-    /// Appends, and replaces what stands at the first entry's index and behind it.
+    /// Appends entries, replacing any from the first entry's index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let next = self.base.index + 1 + self.entries.len() as u64;
@@ -48,7 +48,7 @@ impl Log {
         self.snapshot = snapshot;
     }
 
-    /// Begins anew behind a snapshot that came from another member.
+    /// Restarts the log after a snapshot from another member.
     pub(crate) fn restart(&mut self, snapshot: SnapshotPointer) {
         self.entries.clear();
         self.base = snapshot.mark;

@@ -43,28 +43,28 @@ pub struct Member {
     config: Config,
     node: RawNode<Log>,
     rng: Rng,
-    /// Whether it has made a step: what it found at its start is looked at in the first.
+    /// Whether the member has made its first step, which processes the restored state.
     begun: bool,
     /// The election timeout in ticks, and for which role and term it was drawn.
     drawn: usize,
     standing: Standing,
     next_tick: Instant,
     next_persist: PersistId,
-    /// The raft crate's number of what each batch holds.
+    /// The raft crate's ready number for each batch in flight.
     persisting: VecDeque<(PersistId, u64)>,
     /// The first of these, and since when it is the first.
     awaited: Option<(PersistId, Instant)>,
     /// A snapshot that another member sent is being made durable: nothing behind it is applied before.
     installing: Option<(PersistId, u64)>,
-    /// The hard state, and what of it was handed over to be made durable.
+    /// The current hard state, and the last one sent to the disk.
     hard_state: HardState,
     written: HardState,
-    /// Who is in the group, by the index from which it is so, back to the last snapshot.
+    /// The memberships back to the last snapshot, each with its first index.
     memberships: VecDeque<(u64, Membership)>,
-    /// What this member proposed, by index and term.
+    /// This member's proposals, by index and term.
     proposals: BTreeMap<(u64, u64), ProposalId>,
     reads: Reads,
-    /// Votes that came while a batch is on its way: with the last of them this member would lead, and a leader's log is durable.
+    /// Votes held back while a batch is in flight. They could make this member the leader, whose log must be durable.
     votes: Vec<Message>,
     leading: bool,
     leader: u64,
@@ -84,12 +84,12 @@ impl fmt::Debug for Member {
 }
 
 impl Member {
-    /// A member with nothing, or with what it had.
+    /// A new or restored member.
     ///
     /// # Panics
     ///
-    /// On a configuration that Raft cannot work with (id zero, an election range shorter than the heartbeat), and on a log with
-    /// gaps: who reads the log checks it first.
+    /// On an invalid configuration (id zero, an election range shorter than the heartbeat), and on a log with gaps. The driver
+    /// checks the log first.
     pub fn new(now: Now, config: Config, restored: Option<Restored>, mut rng: Rng) -> Self {
         let founded = founding(&config.voters);
         let restored = restored.unwrap_or_else(|| founded.clone());
@@ -145,13 +145,13 @@ impl Member {
         self.node.raft.term
     }
 
-    /// Who leads, as far as this member knows.
+    /// The leader, as far as this member knows.
     pub fn leader(&self) -> Option<MemberId> {
         let leader = self.node.raft.leader_id;
         (leader != 0).then_some(MemberId(leader))
     }
 
-    /// Who is in the group, as far as this member has applied.
+    /// The group, as of the last applied entry.
     pub fn membership(&self) -> &Membership {
         self.memberships.back().map(|(_, membership)| membership).expect("the last is never removed")
     }
@@ -161,7 +161,7 @@ impl Member {
         status::status(self.config.id, &self.node, self.membership())
     }
 
-    /// When [`Input::Tick`] is due. A group of one has nobody to hear from: once it leads it needs no time.
+    /// When [`Input::Tick`] is due. The leader of a group of one needs no timer.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if !self.begun {
             Some(Instant::ZERO)
@@ -236,7 +236,7 @@ impl Member {
             return;
         }
         if message.is_vote() && !self.persisting.is_empty() {
-            // What does not fit is asked for again at the next election.
+            // The next election asks again for a dropped vote.
             if self.votes.len() < VOTES_MAX {
                 self.votes.push(message);
             }
@@ -299,7 +299,7 @@ impl Member {
         Ok(step)
     }
 
-    /// A change that is in effect with both majorities is ended by the leader, whoever began it.
+    /// The leader leaves a joint configuration, even one that an earlier leader entered.
     fn end_change(&mut self) {
         if !self.is_leader() || !self.membership().is_joint() || self.node.raft.has_pending_conf() {
             return;
@@ -310,7 +310,7 @@ impl Member {
             let _ = self.node.propose_conf_change(step.encode().to_vec(), step.to_raft());
             self.collect();
         } else {
-            // Who goes with the end of the change lets somebody end it who stays.
+            // A departing leader lets a remaining voter complete the change.
             self.hand_over_lead();
             self.collect();
         }
@@ -325,7 +325,7 @@ impl Member {
         }
     }
 
-    /// The voter that is the least behind among those that are there.
+    /// The most up-to-date active voter.
     fn heir(&self) -> Option<MemberId> {
         let membership = self.membership();
         let peers = self.status().peers;
@@ -358,8 +358,7 @@ impl Member {
     }
 }
 
-/// The log that every voter of a new group begins with: who is in the group comes from the log alone, so that a member that
-/// begins with nothing learns it like everything else.
+/// The initial log of every founding voter. Membership comes only from the log, so an empty member learns it by replication.
 fn founding(voters: &[MemberId]) -> Restored {
     let mut voters = voters.to_vec();
     voters.sort();

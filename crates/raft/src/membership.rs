@@ -1,4 +1,4 @@
-//! Who is in the group, and how that changes: by joint consensus, so that no step in between has a majority of its own.
+//! The Raft group and its changes. Joint consensus ensures that no intermediate step has a majority of its own.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::{MemberId, SnapshotMark, SnapshotPointer};
 
 const FORMAT: u8 = 1;
 
-/// What a member is in the group.
+/// A member's place in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Place {
@@ -25,14 +25,14 @@ pub enum Place {
     Outside,
 }
 
-/// Who is in the group, as the log says at some index. Each list is sorted.
+/// The group at some index of the log. Each list is sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// Who votes.
+    /// The voting members.
     pub voters: Vec<MemberId>,
-    /// Who follows without a vote.
+    /// The members that follow without a vote.
     pub learners: Vec<MemberId>,
-    /// While a change is under way: who voted before it. Until it is over a majority of these is needed too.
+    /// During a change, the previous voters. Until it is over a majority of these is needed too.
     pub outgoing: Vec<MemberId>,
     /// Which of these become learners when it is over.
     pub learners_next: Vec<MemberId>,
@@ -46,7 +46,7 @@ impl Membership {
         Self { voters, ..Self::default() }
     }
 
-    /// What a member is, counting who is on its way out as what it still is.
+    /// A member's place. An outgoing member keeps its old place until the change ends.
     pub fn place(&self, member: MemberId) -> Place {
         if self.voters.contains(&member) || self.outgoing.contains(&member) {
             Place::Voter
@@ -62,7 +62,7 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Everybody who is in the group, sorted.
+    /// All members of the group, sorted.
     pub fn members(&self) -> Vec<MemberId> {
         let mut all: Vec<MemberId> =
             [&self.voters, &self.learners, &self.outgoing].into_iter().flatten().copied().collect();
@@ -88,7 +88,7 @@ impl Membership {
             && self.learners_next.iter().all(waits)
     }
 
-    /// The group after a step, if it can be made: what the raft crate itself says.
+    /// The group after a step, as the raft crate computes it; `None` for an invalid step.
     pub(crate) fn after(&self, step: &Step) -> Option<Self> {
         let mark = SnapshotMark { index: 1, term: 1 };
         let pointer = SnapshotPointer { mark, membership: self.clone() };
@@ -109,7 +109,7 @@ impl Membership {
         w.finish()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
     ///
@@ -149,7 +149,7 @@ impl Membership {
     }
 }
 
-/// What is to become of members, at once; who is not named stays what it is.
+/// New places for some members, applied together. Other members keep theirs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange(pub BTreeMap<MemberId, Place>);
 
@@ -173,10 +173,10 @@ pub enum ChangeRefused {
     /// The leader stays until it has handed over its lead.
     #[error("the leader cannot give up its vote: transfer the lead first")]
     Leader,
-    /// Nobody would be left to decide anything.
+    /// No voter would remain.
     #[error("no voter would be left")]
     NoVoter,
-    /// Everybody is already what they are to be.
+    /// Every member already has its requested place.
     #[error("the members are already what they are to be")]
     Nothing,
 }
@@ -184,7 +184,7 @@ pub enum ChangeRefused {
 /// A step in the log: into a change, or out of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Through a joint configuration; without one only what has no vote may change.
+    /// Uses a joint configuration. Without one, only non-voting members may change.
     joint: bool,
     changes: Vec<(MemberId, Place)>,
 }
@@ -203,7 +203,7 @@ impl Step {
         Self { joint: false, changes: Vec::new() }
     }
 
-    /// The first voters of a new group come one by one: there is nobody yet to be joint with.
+    /// The first voters of a new group come one by one: there is no earlier group to be joint with.
     pub(crate) fn found(voter: MemberId) -> Self {
         Self { joint: false, changes: vec![(voter, Place::Voter)] }
     }

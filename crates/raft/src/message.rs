@@ -12,8 +12,7 @@ const FORMAT: u8 = 1;
 /// No index and no term comes near this by counting: behind it sums would overflow.
 const NUMBER_MAX: u64 = u64::MAX / 2;
 
-/// Every type by its number. What is local to a member is not among them, nor what forwards a proposal or a wish that another may
-/// lead: no peer sends that.
+/// Every type by its number. The table omits local messages, forwarded proposals and transfer requests, because no peer sends them.
 const TYPES: [(u8, MessageType); 12] = [
     (3, MessageType::MsgAppend),
     (4, MessageType::MsgAppendResponse),
@@ -70,7 +69,7 @@ impl Message {
                     && m.entries.windows(2).all(rises)
                     && m.entries.last().is_none_or(|last| last.term <= m.term)
             }
-            // A log that is shorter than what it once acknowledged was replaced by hand.
+            // A log that lacks acknowledged entries was replaced by hand.
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => m.commit <= last,
             // No member asks for a snapshot by a number.
             MessageType::MsgAppendResponse => {
@@ -93,7 +92,7 @@ impl Message {
         }
     }
 
-    /// Where the snapshot stands that it describes, if it does: the state travels beside.
+    /// The position of the snapshot that this message describes, if any. The state travels separately.
     pub fn snapshot_mark(&self) -> Option<SnapshotMark> {
         let metadata = self.0.get_snapshot().get_metadata();
         self.is_snapshot().then_some(SnapshotMark { index: metadata.index, term: metadata.term })
@@ -133,7 +132,7 @@ impl Message {
         w.finish()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         let r = &mut Reader::new(bytes);
         r.version(FORMAT)?;
@@ -176,8 +175,8 @@ fn read_entry(r: &mut Reader<'_>) -> Result<Entry, Damage> {
     Ok(to_raft(&entry))
 }
 
-/// An entry as the log and peers have it. The raft crate wants its own encoding of membership changes in an entry that is
-/// proposed; ours is in the context, and it alone leaves the member, so that no parser of that crate reads what peers send.
+/// An entry as the log and peers have it. The raft crate needs its own encoding of a proposed membership change. Ours is in
+/// the context, and only ours leaves the member. So that crate's parser never reads peer input.
 pub(crate) fn from_raft(entry: &Entry) -> LogEntry {
     let (kind, data) = match entry.get_entry_type() {
         EntryType::EntryNormal => (EntryKind::Normal, &entry.data),

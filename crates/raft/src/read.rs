@@ -1,18 +1,18 @@
-//! Linearizable reads by read index: one round of heartbeats serves all reads that wait, and is asked again when it gets lost,
-//! because the `raft` crate drops it silently without a leader or before the leader's term has committed anything.
+//! Linearizable reads by read index. One round of heartbeats serves all waiting reads. The member repeats a lost round. The
+//! `raft` crate silently drops one without a leader, or before the term's first commit.
 
 use std::time::Duration;
 
 use coracle_base::Instant;
 use coracle_base::wire::Writer;
 
-/// Which read became possible; chosen by who reads.
+/// Identifies a read. The reader chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
 /// How many reads wait at most: far more than requests that a member serves at once.
 const READS_MAX: usize = 10_000;
-/// How long a read waits: a member that hears of no leader for so long says so.
+/// How long a read waits for a leader before it fails.
 const READ_WAIT: Duration = Duration::from_secs(10);
 
 /// A read, and when it was asked for.
@@ -21,10 +21,10 @@ type Asked = (Instant, ReadId);
 /// The reads that wait.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    /// What tells this start of this member from any other: an answer to an earlier start's round must not serve this one's.
+    /// Identifies this start of the member: an answer to an earlier start's round must not serve this one's.
     start: (u64, u64),
     rounds: u64,
-    /// Not yet in a round: a round serves only what came before it.
+    /// Not yet in a round: a round serves only the reads that arrived before it.
     waiting: Vec<Asked>,
     round: Option<Round>,
     /// Possible once the index is applied.

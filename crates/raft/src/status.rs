@@ -1,4 +1,4 @@
-//! What a member says about itself and, while it leads, about its peers.
+//! The status of a member and, while it leads, of its peers.
 
 use raft::{ProgressState, RawNode, StateRole};
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::log::Log;
 use crate::{MemberId, Membership};
 
-/// What a member does in its group at the moment.
+/// A member's current role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Role {
@@ -27,7 +27,7 @@ pub enum Role {
 pub struct Status {
     /// Which member.
     pub id: MemberId,
-    /// What it does.
+    /// The current role.
     pub role: Role,
     /// Its term.
     pub term: u64,
@@ -39,13 +39,13 @@ pub struct Status {
     pub applied: u64,
     /// The last index of its log.
     pub last: u64,
-    /// Who is in the group, as far as it has applied.
+    /// The group, as of the last applied entry.
     pub membership: Membership,
     /// The other members, by id; only a leader knows.
     pub peers: Vec<PeerStatus>,
 }
 
-/// What a leader knows of another member.
+/// A leader's view of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// Which member.

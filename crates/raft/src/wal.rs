@@ -1,4 +1,4 @@
-//! What a member wants made durable, and what it is given back at the next start.
+//! The data that a member persists and gets back at its next start.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,13 +10,13 @@ use crate::membership::Step;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PersistId(pub u64);
 
-/// What an entry is for.
+/// The purpose of an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EntryKind {
     /// For the state, or empty: the entry that a leader begins its term with.
     #[default]
     Normal,
-    /// It changes who is in the group.
+    /// The entry changes the group.
     Membership,
 }
 
@@ -29,7 +29,7 @@ impl EntryKind {
         }
     }
 
-    /// What a number stands for.
+    /// The kind with this number.
     pub fn from_number(number: u8) -> Option<Self> {
         [Self::Normal, Self::Membership].into_iter().find(|kind| kind.number() == number)
     }
@@ -42,18 +42,18 @@ pub struct LogEntry {
     pub index: u64,
     /// The term it was proposed in.
     pub term: u64,
-    /// What it is for.
+    /// The entry's purpose.
     pub kind: EntryKind,
-    /// What it carries; empty for the entry that a leader begins its term with.
+    /// The payload; empty for the entry that a leader begins its term with.
     pub data: Bytes,
 }
 
-/// What a member may never forget (Raft, section 5.2).
+/// The state that a member must never forget (Raft, section 5.2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The latest term it has seen.
     pub term: u64,
-    /// Whom it voted for in that term; zero for nobody.
+    /// The member that it voted for in that term; zero for none.
     pub vote: u64,
     /// The highest index that it knows to be committed.
     pub commit: u64,
@@ -68,21 +68,21 @@ pub struct SnapshotMark {
     pub term: u64,
 }
 
-/// The snapshot that a log begins behind, and who was in the group then.
+/// The snapshot that precedes a log, with its membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPointer {
     /// Where it stands.
     pub mark: SnapshotMark,
-    /// Who was in the group at that index.
+    /// The group at that index.
     pub membership: Membership,
 }
 
-/// What is written at once, atomically.
+/// One atomic write to the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalBatch {
     /// The log is given up as a whole: it begins behind `snapshot`, which came from another member. Done before anything else.
     pub restart: bool,
-    /// Entries to append. Whatever the log has at the first one's index and behind it is replaced.
+    /// Entries to append. They replace the log from the first one's index on.
     pub entries: Vec<LogEntry>,
     /// The new hard state.
     pub hard_state: Option<HardState>,
@@ -99,7 +99,7 @@ impl WalBatch {
     }
 }
 
-/// What a member had made durable before it was started again.
+/// A member's durable state from before its restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     /// The hard state.
@@ -112,7 +112,7 @@ pub struct Restored {
     pub entries: Vec<LogEntry>,
 }
 
-/// Why a log is none that a member can begin with.
+/// Why a member cannot start from a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unsound {
@@ -121,7 +121,7 @@ pub enum Unsound {
     Gap {
         /// The index that should come next.
         expected: u64,
-        /// The one that does.
+        /// The actual index.
         found: u64,
     },
     /// Terms fall along it, or its last one was forgotten.
@@ -130,7 +130,7 @@ pub enum Unsound {
     /// An entry that changes the group cannot be read, is of a newer version, or does not fit the group.
     #[error("entry {0} is no change of the group that this version can make")]
     Change(u64),
-    /// What was committed is missing.
+    /// Committed entries are missing.
     #[error("it ends before entry {0}, which was committed")]
     Short(u64),
     /// Its group cannot be one.
@@ -139,12 +139,11 @@ pub enum Unsound {
 }
 
 impl Restored {
-    /// Whether a member can begin with it: what was read from a disk has to be looked at first, because consensus panics on a log with
-    /// gaps.
+    /// Checks that a member can start from this state. Call it on data from disk, because Raft panics on a log with gaps.
     ///
     /// # Errors
     ///
-    /// What is wrong with it.
+    /// The first defect found.
     pub fn check(&self) -> Result<(), Unsound> {
         let (mut last, mut term) = (self.base.index, self.base.term);
         for entry in &self.entries {
@@ -166,7 +165,7 @@ impl Restored {
         if self.snapshot.mark.index < self.base.index {
             return Err(Unsound::Gap { expected: self.snapshot.mark.index + 1, found: self.base.index + 1 });
         }
-        // A group without anybody is one that a member waits to be let into.
+        // An empty group is valid: the member is waiting to be added.
         if self.snapshot.membership != Membership::default() && !self.snapshot.membership.is_sound() {
             return Err(Unsound::Group);
         }
@@ -185,7 +184,7 @@ impl Restored {
         Ok(())
     }
 
-    /// Takes a batch as a log on disk does: what a driver's own log must come to.
+    /// Applies a batch. This is the reference behaviour for a driver's log.
     pub fn write(&mut self, batch: WalBatch) {
         if let Some(pointer) = batch.snapshot {
             if batch.restart {

@@ -6,13 +6,13 @@ use raft::StateRole;
 use super::Member;
 
 impl Member {
-    /// Whether there is nobody else in the group.
+    /// Whether this member is the whole group.
     pub(super) fn is_alone(&self) -> bool {
         let membership = self.membership();
         membership.is_decided_by(self.config.id) && membership.learners.is_empty()
     }
 
-    /// Whether this member decides alone and does not lead yet: there is nobody to wait for but its own disk.
+    /// Whether this member is the only voter and does not lead yet. It waits only for its own disk.
     pub(super) fn is_due_to_lead(&self) -> bool {
         let log = &self.node.raft.raft_log;
         self.decides_alone() && !self.is_leader() && log.persisted == log.last_index() && self.installing.is_none()
@@ -22,8 +22,8 @@ impl Member {
         self.membership().is_decided_by(self.config.id)
     }
 
-    /// When the next tick is due that does something: the ticks before it are made up for together. Never later than the shortest
-    /// election timeout, so that what else depends on the time is looked at as well.
+    /// When the next tick with an effect is due; the earlier ticks then run together. It is within the shortest election timeout,
+    /// so other deadlines get checked too.
     pub(super) fn next_due(&self) -> Instant {
         let raft = &self.node.raft;
         let elapsed = raft.election_elapsed;
@@ -36,8 +36,7 @@ impl Member {
         self.next_tick + self.config.tick() * u32::try_from(left.saturating_sub(1)).unwrap_or(u32::MAX)
     }
 
-    /// Makes up for the ticks since the last step, so that what comes now finds the time that it is. A message of the leader a follower
-    /// follows was under way while they passed: none of them was one of silence.
+    /// Runs the ticks since the last step before the input. If the input is from the current leader, those ticks do not count as silence.
     pub(super) fn pass_time(&mut self, now: Now, input: &super::Input) {
         let of_leader = |from: &super::MemberId| from.0 == self.node.raft.leader_id && !self.is_leader();
         match input {
@@ -70,14 +69,14 @@ impl Member {
             self.pin_election_timeout();
             self.next_tick = self.next_tick + self.config.tick();
             if now.mono.saturating_since(self.next_tick) > self.config.election.1 {
-                // The process stood still: what it missed is not made up for, or it would count as many silent heartbeats.
+                // The process was suspended. Replaying the missed ticks would count them as missed heartbeats.
                 self.next_tick = now.mono + self.config.tick();
             }
         }
     }
 
-    /// Who leads is no longer there: the silence that others grant it is over at once, and this member stands within a heartbeat, drawn
-    /// so that all who hear of it do not stand together.
+    /// The leader's process has ended. Skips the rest of the election timeout, and campaigns within a heartbeat. A random delay keeps
+    /// the followers from campaigning together.
     pub(super) fn gone(&mut self, member: super::MemberId) {
         let raft = &mut self.node.raft;
         if raft.leader_id != member.0 || member == self.config.id || !raft.promotable() {
@@ -93,8 +92,8 @@ impl Member {
         self.drawn = low + self.rng.below((high - low) as u64) as usize;
     }
 
-    /// The raft crate draws from the thread's generator; a run must replay from its seed, so its draw is overwritten. Whether it
-    /// drew cannot be told from its value, which may be the same by chance: a new role, term or leader is what tells.
+    /// The raft crate draws from the thread's generator; a run must replay from its seed, so its draw is overwritten. The value
+    /// may repeat by chance, so only a new role, term or leader shows that the crate drew.
     pub(super) fn pin_election_timeout(&mut self) {
         let raft = &self.node.raft;
         let standing = (raft.term, raft.state, raft.leader_id);

@@ -1,5 +1,5 @@
-//! Which messages of other members this one lets near the raft crate, which trusts what it is given and panics where it was deceived.
-//! It only looks; what is refused counts as lost on the way.
+//! Filters peer messages before the raft crate, which trusts its input and panics on inconsistent messages. The filter changes no
+//! state, and a refused message counts as lost.
 
 use raft::GetEntriesContext;
 use raft::eraftpb::{self, MessageType};
@@ -9,7 +9,7 @@ use crate::membership::Step;
 use crate::message::from_raft;
 
 impl Member {
-    /// Whether a message is from whom it was received, for this member, and can be taken as it stands now.
+    /// Whether a message names its real sender, addresses this member, and fits the current state.
     pub(super) fn bears(&self, from: MemberId, message: &Message) -> bool {
         let raft = &self.node.raft;
         message.0.from == from.0
@@ -20,7 +20,7 @@ impl Member {
 
     fn bears_entries(&self, Message(m): &Message) -> bool {
         let log = &self.node.raft.raft_log;
-        // Terms never fall along a log: what follows a committed entry is of its term or a later one.
+        // Terms never fall along a log: an entry after a committed one has its term or a later one.
         let falls = m.index >= log.committed && log.term(log.committed).is_ok_and(|term| m.log_term < term);
         !falls && self.bears_changes(m)
     }
@@ -34,7 +34,7 @@ impl Member {
             return true; // nothing to look at, or nothing that would be appended
         }
         if self.installing.is_some() {
-            return false; // who is in the group is not known yet
+            return false; // the group is not known yet
         }
         let waiting = if log.applied < m.index {
             log.slice(log.applied + 1, m.index + 1, None, GetEntriesContext::empty(false)).unwrap_or_default()

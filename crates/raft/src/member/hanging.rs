@@ -7,7 +7,7 @@ use coracle_base::{Instant, Now};
 
 use super::{Member, MemberId};
 
-/// How long a disk may take for one write before it counts as hanging: a disk that works takes milliseconds, and a slow one below a second.
+/// How long a disk may take for one write before it counts as hanging. A disk that works takes milliseconds, and a slow one below a second.
 const DISK_WAIT: Duration = Duration::from_secs(3);
 
 impl Member {
@@ -16,7 +16,7 @@ impl Member {
         self.awaited.map(|(_, since)| since + DISK_WAIT)
     }
 
-    /// Whether the disk has ended no write for so long that it may never do so.
+    /// Whether a write has been pending for so long that it may never complete.
     pub fn disk_hangs(&self, now: Now) -> bool {
         self.hangs_from().is_some_and(|from| from <= now.mono)
     }
@@ -32,7 +32,7 @@ impl Member {
     /// A leader whose disk hangs lets another voter lead, if the others can decide without it.
     pub(super) fn leave_hanging_disk(&mut self, now: Now) {
         if now.mono.saturating_since(self.next_tick) > self.config.election.1 {
-            // The process stood still: what the disk has answered meanwhile may still be on its way.
+            // The process was suspended, so the disk's answer may still be in the queue.
             self.awaited = self.awaited.map(|(id, _)| (id, now.mono));
         } else if self.is_leader() && self.disk_hangs(now) && self.others_decide() {
             self.hand_over_lead();

@@ -1,4 +1,4 @@
-//! What a member is set up with, is told, and wants done.
+//! A member's configuration, inputs and outputs.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::{ChangeRefused, Membership, MembershipChange, Message, PersistId, Rea
 /// Ticks in a heartbeat interval: fine enough that drawn election timeouts differ.
 pub(super) const TICKS_PER_HEARTBEAT: u32 = 10;
 
-/// Entries kept behind a snapshot where nobody says otherwise.
+/// The default number of entries kept behind a snapshot.
 pub(super) const TAIL_ENTRIES: u64 = 1000;
 
 /// A member's id; never zero, never used again for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 
-/// Which proposal became of what; chosen by who proposes.
+/// Links a proposal to its outcome. The proposer chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
@@ -29,7 +29,7 @@ pub struct Config {
     /// The voters of a new group, this member among them, and the same on all of them; none for a member that joins a group. A
     /// member that had a log before does not look at them.
     pub voters: Vec<MemberId>,
-    /// How often a leader makes itself heard.
+    /// The interval of a leader's heartbeats.
     pub heartbeat: Duration,
     /// How long a follower waits for a leader before it stands for election: a time between these is drawn each time.
     pub election: (Duration, Duration),
@@ -49,7 +49,7 @@ impl Config {
         }
     }
 
-    /// A member that joins a group: it waits until it is spoken to.
+    /// A member that joins a group: it waits for the leader's first message.
     pub fn joining(id: MemberId) -> Self {
         Self { voters: Vec::new(), ..Self::single(id) }
     }
@@ -72,7 +72,7 @@ impl Config {
     }
 }
 
-/// What a member is told.
+/// An input of a member.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Input {
@@ -84,21 +84,21 @@ pub enum Input {
     Snapshot(MemberId, Message),
     /// The state that [`Output::SendSnapshot`] asked to be moved is complete on the other member, or did not get there.
     SnapshotSent(MemberId, bool),
-    /// What was sent to a member lately may be lost.
+    /// Recent messages to a member may be lost.
     Unreachable(MemberId),
-    /// A member's process has ended, as far as can be told: the connection to it was lost, and nobody listens where it did. A
-    /// follower of it need not wait in silence before it stands for election. A wrong word costs an election and nothing else.
+    /// A member's process appears to have ended: its connection broke, and its port is closed. Its followers skip the election
+    /// timeout. A false report only costs an election.
     Gone(MemberId),
     /// Everything up to this batch is durable.
     Persisted(PersistId),
     /// Bytes to put into the log, if this member leads.
     Propose(ProposalId, Bytes),
-    /// The group is to change, if this member leads.
+    /// Changes the group, if this member leads.
     ChangeMembership(ProposalId, MembershipChange),
-    /// Another member is to lead in this one's place. Nothing comes of it when this member does not lead, when the other is no
-    /// voter, or when it cannot catch up within an election timeout.
+    /// Transfers the leadership. It has no effect unless this member leads, and the target is a voter that catches up within
+    /// an election timeout.
     TransferLead(MemberId),
-    /// This member is about to stop: if it leads and another voter is there, the one that is the least behind is to lead in its place.
+    /// This member is about to stop. If it leads, it transfers the leadership to the most up-to-date active voter.
     HandOver,
     /// This member no longer trusts its lead, because it may have slept: if others can lead it follows.
     GiveUpLead,
@@ -113,7 +113,7 @@ pub enum Input {
     },
 }
 
-/// What a member wants done.
+/// An output of a member, which the driver executes.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Output {
@@ -121,19 +121,19 @@ pub enum Output {
     Persist(PersistId, WalBatch),
     /// Send this, once everything up to `after` is durable.
     Send {
-        /// To whom.
+        /// The receiver.
         to: MemberId,
-        /// What.
+        /// The message.
         message: Message,
-        /// What must be durable first: nothing for what a leader replicates.
+        /// The batch that must be durable first. A leader's replication waits for none.
         after: Option<PersistId>,
     },
-    /// A member is later than the log reaches back: move the state of the last snapshot that was saved there, then let it step
-    /// `message` with [`Input::Snapshot`], and tell [`Input::SnapshotSent`] here, whatever came of it.
+    /// A member lags beyond the log. Send it the last saved snapshot, and let it step `message` with [`Input::Snapshot`]. Then
+    /// give [`Input::SnapshotSent`] here, also after a failure.
     SendSnapshot {
-        /// To whom.
+        /// The receiver.
         to: MemberId,
-        /// What stands for the snapshot.
+        /// The Raft message that describes the snapshot.
         message: Message,
         /// The snapshot that is meant.
         mark: SnapshotMark,
@@ -144,7 +144,7 @@ pub enum Output {
     Install {
         /// The snapshot's place.
         mark: SnapshotMark,
-        /// Who is in the group.
+        /// The group at the snapshot.
         membership: Membership,
     },
     /// A proposal is in this member's log, not committed: it is settled when this index is applied, with this term or another.
@@ -164,10 +164,10 @@ pub enum Output {
         index: u64,
         /// Which proposal of this member it is.
         proposal: Option<ProposalId>,
-        /// What it carries; empty for a leader's first.
+        /// The payload; empty for a leader's first entry.
         data: Bytes,
     },
-    /// A committed entry changed who is in the group.
+    /// A committed entry changed the group.
     Membership {
         /// The entry's term.
         term: u64,
@@ -175,12 +175,12 @@ pub enum Output {
         index: u64,
         /// Which proposal of this member it is.
         proposal: Option<ProposalId>,
-        /// Who is in it now. A member that is in none of its lists was removed, or is not yet told that it was added.
+        /// The new group. A member that is in none of its lists was removed, or is not yet told that it was added.
         membership: Membership,
     },
-    /// A proposal was not taken, or another entry came to its place: nothing was or will be done of it.
+    /// A proposal was refused or overwritten, and will never take effect.
     Dropped(ProposalId),
-    /// A proposal's place went by in a snapshot: whether it was applied cannot be told.
+    /// A snapshot has covered the proposal's index, so its outcome is unknown.
     Unknown(ProposalId),
     /// A change of the group is not begun.
     Refused(ProposalId, ChangeRefused),
@@ -192,6 +192,6 @@ pub enum Output {
     Leading(u64),
     /// It no longer does.
     Following,
-    /// Who leads, as far as this member knows: a hint for whom to ask.
+    /// The leader, as far as this member knows. It is only a hint.
     Leader(Option<MemberId>),
 }

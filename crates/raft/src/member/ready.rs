@@ -1,4 +1,4 @@
-//! What the raft crate has ready, as outputs.
+//! Turns the raft crate's `Ready` into outputs.
 
 use std::collections::VecDeque;
 
@@ -64,7 +64,7 @@ impl Member {
         }
     }
 
-    /// Hands over what must be durable; returns the batch that a message of this ready waits for.
+    /// Outputs the data to persist, and returns the batch that this ready's messages wait for.
     fn persist(&mut self, ready: &raft::Ready) -> Option<PersistId> {
         let mut batch = WalBatch::default();
         let installed = ready.snapshot().get_metadata().index;
@@ -81,15 +81,15 @@ impl Member {
             self.node.mut_store().set_hard_state(state.clone());
             self.hard_state = HardState { term: state.term, vote: state.vote, commit: state.commit };
         }
-        // A commit index alone need not be durable: it is learned again. But with any entry goes what was committed when it came:
-        // the entry that ends a change of the group says that the change was committed, and a member that forgot this would
-        // decide with the group from before.
+        // A commit index alone need not be durable, because the member learns it again. But every entry is written with the
+        // current commit index. The entry that ends a membership change implies that the change is committed. A member that
+        // forgot this would use the old group.
         if ready.must_sync() && self.hard_state != self.written {
             self.written = self.hard_state;
             batch.hard_state = Some(self.hard_state);
         }
         if batch == WalBatch::default() {
-            // Nothing to write: it is durable as soon as what was handed over before is.
+            // With nothing to write, this ready is durable as soon as the previous batch is.
             if let Some(last) = self.persisting.back_mut() {
                 last.1 = ready.number();
             }
@@ -110,7 +110,7 @@ impl Member {
         id
     }
 
-    /// The log begins anew behind a snapshot of another member.
+    /// Restarts the log after another member's snapshot.
     fn install(&mut self, snapshot: &Snapshot) -> SnapshotPointer {
         let metadata = snapshot.get_metadata();
         let mark = SnapshotMark { index: metadata.index, term: metadata.term };

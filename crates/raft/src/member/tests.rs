@@ -18,16 +18,16 @@ struct Group {
     down: Vec<MemberId>,
     /// Messages between these are lost, in both directions.
     cut: Vec<(MemberId, MemberId)>,
-    /// Whose disk does not answer, and what it owes.
+    /// The member with a hanging disk, and its unconfirmed batches.
     stuck: Option<MemberId>,
     owed: Option<PersistId>,
-    /// What each member applied, by index; and the same of its last snapshot, and of one that is on its way to it.
+    /// Each member's applied entries by index: in its state, in its last snapshot, and in a snapshot on its way.
     applied: BTreeMap<MemberId, BTreeMap<u64, String>>,
     saved: BTreeMap<MemberId, BTreeMap<u64, String>>,
     coming: BTreeMap<MemberId, BTreeMap<u64, String>>,
-    /// What was applied at an index, by whoever was first.
+    /// The first entry that any member applied at each index.
     agreed: BTreeMap<u64, (u64, String)>,
-    /// Who led in each term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
     appended: Vec<(ProposalId, u64, u64)>,
     settled: Vec<(ProposalId, bool)>,
@@ -35,7 +35,7 @@ struct Group {
     refused: Vec<ChangeRefused>,
     readable: Vec<ReadId>,
     snapshots_sent: usize,
-    /// Who wants to save a snapshot.
+    /// The member that wants to save a snapshot.
     wanted: Option<MemberId>,
     trace: Vec<String>,
 }
@@ -82,7 +82,7 @@ impl Group {
         id
     }
 
-    /// Starts a member again from what its disk holds.
+    /// Restarts a member from its disk.
     fn restart(&mut self, id: MemberId, seed: u64) {
         let restored = self.disks[&id].clone();
         let state = self.saved.get(&id).filter(|_| restored.snapshot.mark.index > 0).cloned().unwrap_or_default();
@@ -115,7 +115,7 @@ impl Group {
                     inbox.push_back((id, Input::Persisted(persist)));
                 }
             }
-            // Whoever it is for is down by the time the disk answers.
+            // The receiver is down by the time the disk answers.
             Output::Send { after: Some(_), .. } if self.stuck == Some(id) => {}
             Output::Send { to, message, .. } => {
                 if !self.cut.contains(&(id, to)) && !self.cut.contains(&(to, id)) {
@@ -210,7 +210,7 @@ impl Group {
         panic!("it did not happen within 100 s: {}", self.trace[self.trace.len().saturating_sub(60)..].join("\n"));
     }
 
-    /// Lets so many hundredths of a second pass.
+    /// Advances time by hundredths of a second.
     fn pass(&mut self, hundredths: u64) {
         for _ in 0..hundredths {
             self.now = self.now.after(Duration::from_millis(10));
@@ -225,7 +225,7 @@ impl Group {
         self.members.iter().filter(leads).max_by_key(|(_, member)| member.term()).map(|(id, _)| *id)
     }
 
-    /// What a member applied, but for changes of the group.
+    /// A member's applied entries, without membership changes.
     fn applied(&self, id: MemberId) -> Vec<&str> {
         let all = self.applied.get(&id).into_iter().flat_map(BTreeMap::values).map(String::as_str);
         all.filter(|data| !data.is_empty() && !data.starts_with("Membership")).collect()
@@ -572,7 +572,7 @@ fn a_snapshot_that_did_not_arrive_is_sent_again() {
         group.propose(number, "x");
     }
     group.save(leader);
-    // It is heard of, and gone again before the state is moved.
+    // The member appears, and is gone again before the snapshot is sent.
     group.down.clear();
     group.run_until(|group| group.snapshots_sent == 1);
     group.run_until(|group| group.applied(late) == group.applied(leader));
@@ -664,7 +664,7 @@ fn whoever_leads_ends_a_change_that_another_leader_began() {
     group.run_until(|group| group.leader().is_some());
     let old = group.leader().unwrap();
     let others: Vec<MemberId> = (1..=3).map(MemberId).filter(|id| *id != old).collect();
-    // The entry that begins the change reaches everybody, and the leader is gone before it knows.
+    // The entry that begins the change reaches all members, and the leader is gone before it knows.
     group.stuck = Some(others[0]);
     group.down.push(others[1]);
     group.change(1, &[(others[1].0, Place::Outside)]);
@@ -686,7 +686,7 @@ fn who_leads_a_group_that_it_leaves_lets_another_end_the_change() {
     let old = group.leader().unwrap();
     let others: Vec<MemberId> = (1..=3).map(MemberId).filter(|id| *id != old).collect();
     let leaving = others[0];
-    // The change reaches only who is to leave, and it comes to lead.
+    // The change reaches only the departing member, which then becomes the leader.
     group.stuck = Some(leaving);
     group.down.push(others[1]);
     group.change(1, &[(leaving.0, Place::Outside)]);
@@ -702,8 +702,7 @@ fn who_leads_a_group_that_it_leaves_lets_another_end_the_change() {
     group.run_until(|group| group.settled.contains(&(ProposalId(2), true)));
 }
 
-/// The founder of a group that has three voters by now was cut off by the power: had it forgotten that the change was
-/// committed, it would lead alone what is no longer its own.
+/// The founder of a group of three voters loses power. If it forgot that the change was committed, it would lead alone.
 #[test]
 fn a_member_that_decided_alone_once_does_not_do_so_again_after_a_restart() {
     let mut group = Group::new(1);

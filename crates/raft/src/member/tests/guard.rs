@@ -1,4 +1,4 @@
-//! What a member hears that no member would say: it goes on as if it had not.
+//! A member ignores messages that no correct member would send.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry { index, term, ..Entry::default() }
 }
 
-/// What is wrong whatever the state: `last` is the end of the log, `term` the term.
+/// Messages that are wrong in every state: `last` is the end of the log, `term` the term.
 fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
     let change = |data: &[u8]| {
         let data = Bytes::copy_from_slice(data);

@@ -1,4 +1,4 @@
-//! What members make of time: when they wake, whom they doubt, and when they stand.
+//! Timers of members: wake-ups, timeouts and campaigns.
 
 use super::*;
 
@@ -59,7 +59,7 @@ fn a_follower_whose_process_stood_still_hears_the_leader_before_it_doubts_it() {
     let term = group.members[&leader].term();
     let still = [1, 2, 3].map(MemberId).into_iter().find(|id| *id != leader).unwrap();
     for _ in 0..20 {
-        // It sleeps for a second, while what the leader says waits for it.
+        // The member sleeps for a second while the leader's messages queue up.
         for _ in 0..100 {
             group.now = group.now.after(Duration::from_millis(10));
             for id in [1, 2, 3].map(MemberId).into_iter().filter(|id| *id != still) {
