@@ -1,4 +1,4 @@
-//! What a sandbox and a container are in Docker's words.
+//! Translates sandboxes and containers into Docker's create requests.
 
 use std::collections::HashMap;
 
@@ -29,7 +29,7 @@ const MEMORY_MIN: u64 = 6 << 20;
 /// Where the node's seccomp profiles are, as kubelets have them.
 const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 
-/// What a sandbox's container is made from, in short: when it is another, the sandbox has to be made anew. Names and resolver are in files.
+/// A digest of a sandbox's settings. If it changes, the runtime must recreate the sandbox. Names and resolver are in files.
 pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
     let Sandbox { hostname, address, namespaces, host_ports, sysctls, .. } = sandbox;
     let text = serde_json::to_vec(&(hostname, address, namespaces, host_ports, sysctls)).unwrap_or_default();
@@ -37,7 +37,7 @@ pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
 }
 
 /// The container that holds a pod's namespaces. `protected`: the kernel ends it last when memory is short. It has a whole share of the
-/// processor: it only waits, and what starts it would be late with less.
+/// processor: it only waits, and its start would be slow with less.
 pub(crate) fn sandbox(options: &DockerOptions, sandbox: &Sandbox, protected: bool) -> ContainerCreateBody {
     let spaces = sandbox.namespaces;
     let ports = || sandbox.host_ports.iter().filter(|_| !spaces.host_network);
@@ -58,8 +58,8 @@ pub(crate) fn sandbox(options: &DockerOptions, sandbox: &Sandbox, protected: boo
         }),
         ..EndpointSettings::default()
     };
-    // Its program is a few instructions of ours that wait. To make a filter for them takes a tenth of a pod's start, and is of use only
-    // where the pod's containers see its process and could make it do something else.
+    // Its program is a few instructions of ours that wait. Building a seccomp filter takes a tenth of a pod's start. It helps only if
+    // the pod's containers can see and hijack the process.
     let mut security = vec!["no-new-privileges".to_owned()];
     if !spaces.shared_processes && !spaces.host_pid {
         security.push("seccomp=unconfined".into());
@@ -114,7 +114,7 @@ pub(crate) fn keeper(
     }
 }
 
-/// A container of a pod whose sandbox has this id; `image_user` is who its image runs as (empty: root), and `protected` as in [`sandbox`].
+/// A container of a pod whose sandbox has this id; `image_user` is its image's user (empty: root), and `protected` as in [`sandbox`].
 ///
 /// # Errors
 ///
@@ -189,7 +189,7 @@ fn host_config(
         ..HostConfig::default()
     };
     if security.unmasked {
-        // Of what Docker hides in /proc, and lets nobody write, nothing.
+        // Lift Docker's masks and read-only paths in /proc.
         (config.masked_paths, config.readonly_paths) = (Some(Vec::new()), Some(Vec::new()));
     }
     limit(&mut config, &spec.limits);
@@ -201,7 +201,7 @@ fn limit(config: &mut HostConfig, limits: &Limits) {
     if let Some(memory) = limits.memory.filter(|memory| *memory > 0) {
         let memory = i64::try_from(memory.max(MEMORY_MIN)).unwrap_or(i64::MAX);
         config.memory = Some(memory);
-        // The same with swap: there is none beyond.
+        // An equal limit with swap means no swap.
         config.memory_swap = Some(memory);
     }
     config.nano_cpus = limits.cpu_millis.filter(|cpu| *cpu > 0).and_then(|cpu| i64::try_from(cpu * 1_000_000).ok());
@@ -267,7 +267,7 @@ fn mount(mounted: Mounted) -> Mount {
             source: Some(name),
             target: Some(path),
             read_only: Some(read_only),
-            // Without `no_copy` the Engine fills an empty volume with what the image has at that path.
+            // Without `no_copy` the Engine fills an empty volume with the image's files at that path.
             volume_options: Some(MountVolumeOptions {
                 no_copy: Some(true),
                 subpath: part,

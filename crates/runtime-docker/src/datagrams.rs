@@ -1,4 +1,4 @@
-//! UDP to a pod: datagrams in a stream of bytes, each with its length in two bytes before it, as the port of runtimes has them.
+//! UDP to a pod. The runtime port carries datagrams in a byte stream, each with a two-byte length prefix.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +13,7 @@ const DATAGRAM_MAX: usize = 65_535;
 /// How many bytes of datagrams wait in each direction: a few of the largest.
 const BUFFER_BYTES: usize = 4 * DATAGRAM_MAX;
 
-/// A way to an address, as long as the stream is there.
+/// A datagram channel to an address, which lives as long as the stream.
 pub(crate) async fn open(address: SocketAddr) -> io::Result<ByteStream> {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -24,7 +24,7 @@ pub(crate) async fn open(address: SocketAddr) -> io::Result<ByteStream> {
     Ok(through(socket))
 }
 
-/// The way of a socket that is connected, as long as the stream is there.
+/// The datagram channel of a connected socket, which lives as long as the stream.
 pub(crate) fn through(socket: UdpSocket) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
     tokio::spawn(async move {
@@ -41,7 +41,7 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
             let length = from.read_u16().await?;
             let mut datagram = vec![0; usize::from(length)];
             from.read_exact(&mut datagram).await?;
-            // What the other side refuses is lost, as datagrams are.
+            // A refused datagram is lost.
             let _ = socket.send(&datagram).await;
         }
     };

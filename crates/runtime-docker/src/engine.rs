@@ -1,4 +1,4 @@
-//! The connection to Docker Engine: made again whenever it is lost, and told of when it comes and goes.
+//! The connection to Docker Engine. The runtime reconnects after a loss and reports each change.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ const REQUEST_SECONDS: u64 = 300;
 /// How long to wait before the Engine is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long what a pod needs waits for an Engine that was lost.
+/// How long a pod's operation waits for an Engine that was lost.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
 
 /// The Engine as it is now: connected, or why not.
@@ -40,8 +40,7 @@ impl Engine {
         self.state.borrow().clone()
     }
 
-    /// The client; one that was lost is waited for a while, because an Engine that is started again should find its pods ready for it, and not
-    /// in a back-off that outlasts its absence.
+    /// The client. Waits a while for a lost Engine, so that a short restart does not put its pods into a longer back-off.
     pub(crate) async fn awaited(&self) -> State {
         if self.client().is_err() && self.was_there.load(Ordering::Relaxed) {
             let _ = tokio::time::timeout(RETURN_WAIT, self.connected()).await;
@@ -61,7 +60,7 @@ impl Engine {
         }
     }
 
-    /// Looks for the Engine once: the client and what it is, as in `docker://28.1.0`.
+    /// Looks for the Engine once: the client and the Engine's version, as in `docker://28.1.0`.
     pub(crate) async fn connect(&self) -> Result<(Docker, String), String> {
         let found = self.try_connect().await;
         self.was_there.fetch_or(found.is_ok(), Ordering::Relaxed);

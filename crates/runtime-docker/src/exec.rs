@@ -15,14 +15,14 @@ use crate::shared::Shared;
 /// How much of a probe's output is kept: the kubelet's own bound.
 const OUTPUT_MAX: usize = 10 << 10;
 
-/// How often it is looked whether a command has ended that says nothing more.
+/// The interval for checking whether a command has exited after its output ended.
 const END_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How many commands of a container's probes may run on after their time. Docker cannot end a command, and one that hangs is begun again
 /// with every probe.
 const LINGERING_MAX: usize = 4;
 
-/// Runs a command in a container: success is exit code 0, and what it printed is why it failed.
+/// Runs a command in a container: success is exit code 0, and its output explains a failure.
 pub(crate) async fn probe(
     shared: &Shared,
     docker: &Docker,
@@ -60,7 +60,7 @@ async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> us
     known.len() - ended.len()
 }
 
-/// `begun` is told what the command is called once it may run.
+/// `begun` gets the exec's id once the command may be running.
 async fn run(
     docker: &Docker,
     container: &str,

@@ -1,4 +1,4 @@
-//! For tests: an Engine that answers what it is told to, and a host that keeps what it hears.
+//! For tests: an Engine with scripted answers, and a host that records its input.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::engine::Engine;
 
-/// What a request is answered with: the status and the body.
+/// A scripted response: the status and the body.
 pub(crate) type Answer = (u16, Vec<u8>);
 type Answers = dyn Fn(&str) -> Answer + Send + Sync;
 
@@ -75,7 +75,7 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
     let _ = client.write_all(&[head.as_bytes(), &body].concat()).await;
 }
 
-/// A host that keeps what containers write.
+/// A host that keeps container output.
 #[derive(Debug, Default)]
 pub(crate) struct FakeHost {
     /// Standard output, then standard error.

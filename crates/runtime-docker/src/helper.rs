@@ -1,5 +1,5 @@
-//! A helper: this program once more, in a container that is root in the machine's own network, for what this process may not do there. It
-//! may change the network and nothing else. Its input ends with this process, and it with its input.
+//! A helper is this program in a container, as root in the machine's network. It makes the changes that this process may not. It may
+//! change the network and nothing else. Its input ends with this process, and it with its input.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,12 +24,12 @@ const BUFFER: usize = 64 << 10;
 /// How long it may take to end once its input has ended.
 const END_WAIT: Duration = Duration::from_secs(5);
 
-/// What a helper is started with.
+/// The options of a helper.
 #[derive(Clone, Debug)]
 pub struct HelperOptions {
     /// The Engine's socket.
     pub socket: PathBuf,
-    /// What tells the cluster from others that use the same Engine.
+    /// The cluster's unique name on this Engine.
     pub cluster: String,
     /// The arguments by which this program knows that it is the helper.
     pub arguments: Vec<String>,
@@ -40,9 +40,9 @@ pub struct HelperOptions {
 ///
 /// # Errors
 ///
-/// Why there is none, as a sentence.
+/// The reason why the helper did not start.
 pub async fn start_helper(options: HelperOptions) -> Result<ByteStream, String> {
-    // In a task, which does not stop half-way when nobody waits for it any more.
+    // In a task, which does not stop half-way when the caller is cancelled.
     let starting = tokio::spawn(async move { start(&options).await });
     starting.await.unwrap_or_else(|error| Err(format!("the start of a helper failed: {error}")))
 }
@@ -80,7 +80,7 @@ fn current(program: PathBuf) -> PathBuf {
     successor.filter(|path| path.exists()).unwrap_or(program)
 }
 
-/// Carries what the helper hears and says until it has ended, and removes it.
+/// Carries the helper's input and output until it has ended, and removes it.
 async fn carry(docker: Docker, id: String, attached: AttachContainerResults, stream: DuplexStream) {
     let AttachContainerResults { mut output, mut input } = attached;
     let (mut heard, mut said) = tokio::io::split(stream);

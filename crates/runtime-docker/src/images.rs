@@ -44,7 +44,7 @@ pub(crate) async fn present(docker: &Docker, name: &str, policy: PullPolicy) -> 
     suffices(docker, name, &found, policy).then(|| info(name, &found, None))
 }
 
-/// What Docker has under a name. It gets its tag, because Docker takes a word like `cafe` for the beginning of an id, too.
+/// Docker's image with this name. It gets its tag, because Docker takes a word like `cafe` for the beginning of an id, too.
 async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error> {
     match docker.inspect_image(&tagged(name)).await {
         Ok(found) => Ok(Some(found)),
@@ -54,13 +54,13 @@ async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error
 }
 
 /// Whether an image is used as it is: always, unless a registry may have a newer one. One that was built here is never asked for, so that
-/// nobody else's image of the same name takes its place.
+/// no foreign image of the same name takes its place.
 fn suffices(docker: &Docker, name: &str, found: &ImageInspect, policy: PullPolicy) -> bool {
     policy != PullPolicy::Always || origin::of(name, found, &docker.client_version()) == Origin::Machine
 }
 
-/// Looks an image up, and pulls it where the policy asks for that, as these users and at last as nobody; `fetching` is called before, and
-/// says who else may be asked as.
+/// Looks an image up, and pulls it if the policy requires. It tries these logins and then pulls anonymously. `fetching` runs first and
+/// returns further logins.
 pub(crate) async fn pull(
     docker: &Docker,
     known: &Fetched,
@@ -81,7 +81,7 @@ pub(crate) async fn pull(
     let mut fetched = Err(String::new());
     for login in logins.iter().map(Some).chain([None]) {
         fetched = fetch(docker, image, login).await;
-        // Another user is of use only where this one was not let in.
+        // Another login helps only after a refusal.
         if !fetched.as_ref().is_err_and(|error| is_refusal(error)) {
             break;
         }
@@ -133,7 +133,7 @@ async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<()
     }
 }
 
-/// Whether a registry did not let somebody in, as Docker words it.
+/// Whether a registry refused access, as Docker words it.
 fn is_refusal(error: &str) -> bool {
     ["unauthorized", "denied", "no basic auth credentials", "authentication required"]
         .iter()
@@ -145,10 +145,10 @@ fn is_unknown(error: &str) -> bool {
     is_refusal(error) || ["not found", "manifest unknown", "name unknown"].iter().any(|words| error.contains(words))
 }
 
-/// An error with what helps where no registry has the image.
+/// Adds advice to the error for an image that no registry has.
 fn with_way_out(image: &str, error: &str) -> String {
     if image.contains('@') {
-        // Nobody can build an image with a given digest.
+        // A user cannot build an image with a given digest.
         return error.to_owned();
     }
     format!("{error}; an image that is built on this node needs no registry: `docker build -t {image} .`")
@@ -190,7 +190,7 @@ fn info(image: &str, found: &ImageInspect, took: Option<u64>) -> ImageInfo {
     }
 }
 
-/// Who an image runs as; empty: root.
+/// An image's default user; empty: root.
 pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String> {
     let found = docker.inspect_image(&tagged(image)).await.map_err(|error| sentence(&error))?;
     Ok(found.config.and_then(|config| config.user).unwrap_or_default())

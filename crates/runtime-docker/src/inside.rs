@@ -1,7 +1,7 @@
-//! The inside of a pod for somebody of this process: sockets in the pod's network, where its loopback is, and the folders of its volumes.
+//! Gives other parts of this process access to a pod: sockets in its network namespace, and the folders of its volumes.
 //!
-//! What runs in the pod and is no container of Docker's is there by these. A socket stays in the network in which it was made, whoever uses
-//! it, so only its making needs a thread that is there for a moment.
+//! WebAssembly containers join the pod through these. A socket stays in the namespace of its creation, so only creating it needs a thread
+//! there.
 
 use std::fs::File;
 use std::io;
@@ -33,7 +33,7 @@ pub struct PodNetwork(Arc<File>);
 pub struct PodVolume {
     /// Where it is.
     pub path: PathBuf,
-    /// It holds what the cluster gave the pod: nobody writes there.
+    /// The volume holds files from the cluster and is read-only.
     pub read_only: bool,
 }
 
@@ -52,7 +52,7 @@ impl PodNetwork {
         opened.map_err(|why| format!("{why}: it takes a node that runs as root beside its Docker Engine"))
     }
 
-    /// Does something in the network, on a thread that is there for nothing else.
+    /// Runs `work` in the pod's network, on a dedicated thread.
     fn enter<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("coracle-inside".into()).spawn_scoped(scope, || {
@@ -141,11 +141,11 @@ pub(crate) async fn network(shared: &Shared, pod: &Uid) -> Result<PodNetwork, St
 }
 
 impl DockerRuntime {
-    /// The network of a pod, for somebody who is in it beside its containers. The sandbox is started again where it has ended.
+    /// The network of a pod, for guests that join its containers. The sandbox is started again where it has ended.
     ///
     /// # Errors
     ///
-    /// Why there is none, or why this process does not get into it: it takes root, and the Engine's own machine.
+    /// The pod has no network, or this process cannot enter it: it takes root, and the Engine's own machine.
     pub async fn network_of(&self, sandbox: &Sandbox) -> Result<PodNetwork, String> {
         let docker = self.shared().engine.awaited().await?;
         PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone()).running_sandbox(&docker, sandbox).await?;

@@ -1,4 +1,4 @@
-//! Labels and names: how what is ours is told from everything else that the Engine has. Nothing without our labels is ever touched.
+//! The labels and names that distinguish our objects on the Engine. Nothing without our labels is ever touched.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use crate::owner::Owner;
 pub(crate) const CLUSTER: &str = "coracle.dev/cluster";
 /// The node.
 pub(crate) const NODE: &str = "coracle.dev/node";
-/// The process that alone has a use for it (`owner.rs`); on what a cluster that keeps nothing has made.
+/// The owning process (`owner.rs`), on the objects of an in-memory cluster.
 pub(crate) const OWNER: &str = "coracle.dev/owner";
 /// The pod's uid.
 pub(crate) const POD_UID: &str = "coracle.dev/pod-uid";
@@ -20,7 +20,7 @@ const NAMESPACE: &str = "coracle.dev/namespace";
 const POD: &str = "coracle.dev/pod";
 const CONTAINER: &str = "coracle.dev/container";
 const INSTANCE: &str = "coracle.dev/instance";
-/// What the sandbox was made from: another text means that it has to be made again.
+/// The sandbox's fingerprint: another text means that it has to be made again.
 pub(crate) const SANDBOX: &str = "coracle.dev/sandbox";
 
 /// Docker's maps of labels are hash maps; nothing here depends on their order.
@@ -37,21 +37,22 @@ pub(crate) fn of_network(options: &DockerOptions) -> Labels {
     labels
 }
 
-/// The labels of what does something for this process (`machine.rs`). It belongs to no node: it may outlast the node's end for a moment.
+/// The labels of a container that runs an errand for this process (`machine.rs`). It belongs to no node: it may outlast the node's end
+/// for a moment.
 pub(crate) fn of_errand(cluster: &str) -> Labels {
     let mut labels = Labels::from([(CLUSTER.into(), cluster.into()), (NODE.into(), String::new())]);
     labels.extend(Owner::of_this_process().map(|owner| (OWNER.into(), owner.to_string())));
     labels
 }
 
-/// The labels of what belongs to a pod.
+/// The labels of a pod's objects.
 pub(crate) fn of_pod(options: &DockerOptions, pod: &Uid) -> Labels {
     let mut labels = of_network(options);
     labels.insert(POD_UID.into(), pod.to_string());
     labels
 }
 
-/// The labels of a pod's sandbox, made from what `fingerprint` stands for.
+/// The labels of a pod's sandbox with this fingerprint.
 pub(crate) fn of_sandbox(options: &DockerOptions, sandbox: &Sandbox, fingerprint: String) -> Labels {
     let mut labels = of_pod(options, &sandbox.pod);
     labels.insert(NAMESPACE.into(), sandbox.namespace.clone());

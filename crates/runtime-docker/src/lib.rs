@@ -1,12 +1,12 @@
 //! The `Runtime` port on Docker Engine: pods as containers.
 //!
-//! It carries out what `coracle-node` decides and decides nothing itself: when something starts again, how long it waits and what counts as
-//! healthy is the same for every runtime. It talks to the Engine through its socket and starts no program.
+//! It executes the decisions of `coracle-node`. So restarts, back-off and health are the same for every runtime. It talks to the Engine
+//! through its socket and starts no program.
 //!
 //! A pod is a sandbox container that holds its namespaces and its address on the node's bridge, and containers that join it. Everything is
-//! found by its labels (`coracle.dev/...`): the containers of a runtime that was killed run on and are taken over by the next, and nothing
-//! without those labels is touched. What a killed process has left that nobody can take over, because it kept nothing, the next one removes.
-//! Where there is no Engine, the runtime says so and looks for it again.
+//! found by its labels (`coracle.dev/...`). The containers of a runtime that was killed run on and are taken over by the next, and nothing
+//! without those labels is touched. The next runtime removes the leftovers of a killed in-memory cluster. Where there is no Engine, the
+//! runtime says so and looks for it again.
 
 mod create;
 mod datagrams;

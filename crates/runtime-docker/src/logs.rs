@@ -1,8 +1,8 @@
-//! What containers write: followed from Docker's own log and given to the host, each line once.
+//! Container output: followed from Docker's own log and given to the host, each line once.
 //!
-//! Docker's log knows when each piece was written. After a break (the Engine was started again, or this process was) reading begins a little
-//! before the last piece that is kept, and what the host has is left out. The same is done once a container has ended: an Engine may let its
-//! follower go before it has told him the last lines (seen with 20.10), and then the log is whole.
+//! Docker's log has a timestamp for each piece. After a restart of the Engine or this process, the reader resumes slightly before the last
+//! stored piece and skips duplicates. It does the same after a container's exit, because an Engine may disconnect a follower before the last
+//! lines (seen with 20.10).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use crate::shared::{Shared, State, Tracked};
 
 mod terminal;
 
-/// How long a container is silent before it is asked whether it is: after it wrote, and at most. An Engine that begins the next file under load
-/// may lose its follower, who then hears nothing for ever (seen with 20.10).
+/// The silence after which the reader checks for missed output: after recent output, and at most. An Engine that rotates its log under load may
+/// lose its follower for ever (seen with 20.10).
 const SILENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(1));
 /// How much later than its time a piece of one output may come into Docker's log, compared with the other output.
 const DISORDER: Duration = Duration::from_secs(2);
 /// How often the log of a container that has ended is asked for in vain.
 const FAILURES_MAX: u32 = 5;
-/// How Docker begins what it has itself to say in a terminal's log.
+/// The prefix of Docker's own errors in a terminal's log.
 const ENGINE_ERROR: &[u8] = b"Error grabbing logs: ";
 
 /// Follows a container's output until it has ended and everything was read. `drained` is told then.
@@ -49,19 +49,19 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     });
 }
 
-/// What is left to read when Docker gives no more.
+/// The output that remains when Docker's stream ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Left {
-    /// What comes, or what could not be read.
+    /// Future output, or output that the reader failed to get.
     Something,
-    /// What its follower was not told before the container ended.
+    /// The output that the follower missed before the container ended.
     Rest,
     Nothing,
 }
 
 #[derive(Debug)]
 struct Reader {
-    /// Of standard output and of standard error. Docker reads them side by side, so that only pieces of one are in order.
+    /// The positions in standard output and standard error. Docker reads them concurrently, so only the pieces of one stream are ordered.
     heard: [Heard; 2],
     /// Its output is a terminal's.
     tty: bool,
@@ -69,14 +69,14 @@ struct Reader {
     failures: u32,
 }
 
-/// What the host has of one output.
+/// The host's position in one output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Heard {
     /// When the last piece was written.
     until: Option<Timestamp>,
-    /// How many pieces of exactly then it has; `None`: all, as far as anybody knows.
+    /// The number of stored pieces with exactly that time; `None`: presumably all.
     at_until: Option<usize>,
-    /// The last piece is not the end of its line. What follows in the same line has the same time, however late it comes.
+    /// The last piece is not the end of its line. The rest of the same line has the same time, however late it comes.
     in_line: bool,
 }
 
@@ -113,7 +113,7 @@ impl Reader {
         Self { heard: until.map(|until| Heard { until, ..Heard::default() }), tty, failures: 0 }
     }
 
-    /// Reads as long as Docker gives something. A following reader waits for what the container will write.
+    /// Reads as long as Docker gives something. A following reader waits for future output.
     async fn read(&mut self, shared: &Arc<Shared>, id: &ContainerId, tracked: &Tracked, follows: bool) -> Left {
         let client = shared.engine.connected().await;
         let (docker, since) = (tracked.docker.as_str(), self.since());
@@ -124,9 +124,9 @@ impl Reader {
             let options = LogsOptionsBuilder::new().follow(follows).stdout(true).stderr(true).timestamps(true);
             client.logs(docker, Some(options.since(since).build())).boxed()
         };
-        // What is kept of the last moments is skipped as often as it was told.
+        // Skip as many recent pieces as the host already has.
         let mut told = self.heard;
-        // Only who writes much begins another file.
+        // Only a container with much output rotates its log.
         let mut patience = SILENCE.1;
         loop {
             let Ok(next) = tokio::time::timeout(patience, stream.next()).await else {
@@ -137,7 +137,7 @@ impl Reader {
                 continue;
             };
             patience = SILENCE.0;
-            // Without a frame that is whole come the Engine's own words, and what the end of a connection has cut off.
+            // Unframed data is the Engine's own message, or a frame that the connection's end cut off.
             if let Some(Ok(LogOutput::Console { message })) = &next
                 && (!self.tty || message.starts_with(ENGINE_ERROR))
             {
@@ -191,7 +191,7 @@ impl Reader {
         stamped(&last.into_bytes()).0.is_some_and(|at| until.is_none_or(|until| at > until))
     }
 
-    /// What is left of a log that could not be read. That of a container which has ended is asked for a few times more.
+    /// Handles a failed read. The log of an ended container gets a few more attempts.
     fn failed(&mut self, shared: &Shared, id: &ContainerId, error: Option<&Error>) -> Left {
         self.failures += 1;
         let is_gone = error.is_some_and(|error| is_missing(error) || is_conflict(error));

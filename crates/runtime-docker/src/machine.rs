@@ -1,5 +1,5 @@
-//! Containers with the machine's own programs, as root, for what this process may not do itself. Nothing is pulled for them: their image is
-//! the one of sandboxes, and they see the machine's programs and libraries, which they cannot write to.
+//! Containers with the machine's own programs, as root, for work that this process may not do itself. Nothing is pulled for them. Their
+//! image is the one of sandboxes, and they see the machine's programs and libraries, which they cannot write to.
 
 use std::fs;
 use std::io;
@@ -16,9 +16,9 @@ use futures_util::StreamExt as _;
 use crate::engine::{Engine, is_conflict, is_missing, sentence};
 use crate::{images, labels, pod, sandbox_image, watch};
 
-/// Where Linux has its programs and libraries, and the list by which the loader finds them; what a machine has not is left out.
+/// The paths of Linux's programs, libraries and loader cache. The runtime skips those that a machine lacks.
 const SYSTEM: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/etc/ld.so.cache"];
-/// For whom the files of clusters are removed that do not run.
+/// The cluster name of an errand that removes a stopped cluster's files.
 pub(crate) const ABANDONED: &str = "abandoned";
 /// Where a program sees the folder whose files it changes.
 const FILES: &str = "/files";
@@ -26,10 +26,10 @@ const FILES: &str = "/files";
 const FILE_CAPABILITIES: [&str; 4] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID"];
 /// The most processes and threads: a program may have some for each processor.
 const PROCESSES_MAX: i64 = 1_024;
-/// The most that is read of what a program complains of.
+/// The most bytes to read of a program's error output.
 const COMPLAINT_MAX: usize = 4 << 10;
 
-/// What such a container is for.
+/// The task of such a container.
 #[derive(Clone, Debug)]
 pub(crate) struct Errand<'a> {
     /// The cluster that it is for.
@@ -39,9 +39,9 @@ pub(crate) struct Errand<'a> {
     pub(crate) capabilities: &'a [&'a str],
     /// Docker's word for the network that it is in.
     pub(crate) network: &'a str,
-    /// What else it sees of the machine, where, and whether it may only read it.
+    /// Further mounts: the machine's path, the container's path, and whether it is read-only.
     pub(crate) mounts: Vec<(PathBuf, &'a str, bool)>,
-    /// Its input is this process', and it goes with it.
+    /// This process holds the container's input, so the container ends with it.
     pub(crate) listens: bool,
 }
 
@@ -147,7 +147,7 @@ async fn change(docker: &Docker, cluster: &str, folder: &Path, command: Vec<Stri
     ended.map_err(|error| sentence(&error))?.map_err(complained)
 }
 
-/// Removes a folder with everything in it. Containers write as whom they like, and this process may not remove what is others'.
+/// Removes a folder with everything in it. Containers write as any user, and this process may not remove other users' files.
 pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> Result<(), String> {
     let removing = folder.clone();
     let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing)).await.map_err(io::Error::other);
@@ -164,7 +164,7 @@ pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> R
     }
 }
 
-/// Removes a folder of a cluster that does not run, with what containers wrote there as other users.
+/// Removes a folder of a cluster that does not run, with the files that containers wrote there as other users.
 ///
 /// # Errors
 ///
@@ -182,7 +182,7 @@ pub(crate) fn gives_away() -> bool {
     true
 }
 
-/// Makes a folder that is this user's and a group's, with this mode. What is made in it is the group's, too, whoever makes it.
+/// Makes a folder that is this user's and a group's, with this mode. New files in it inherit the group.
 pub(crate) async fn make_for_group(
     docker: &Docker,
     cluster: &str,

@@ -1,5 +1,5 @@
-//! Volumes of Docker's: those in memory, which the kernel forgets when no container has them mounted, and those that stand for a folder
-//! of which a container mounts a part.
+//! Docker volumes of two kinds. The kernel discards an in-memory volume when no container mounts it. The other kind stands for a folder
+//! with a mounted `subPath`.
 //!
 //! A pod's must outlive each of its containers, so one more container, which only waits, has them all as long as the pod is there.
 
@@ -21,7 +21,7 @@ use crate::{create, images, labels, watch};
 /// The Engine's API that mounts a part of a volume (Engine 26).
 const SUBPATH_API: (usize, usize) = (1, 45);
 
-/// Makes a volume in memory, of at most so many bytes, for a group if there is one.
+/// Makes a volume in memory, with a size limit, for a group if there is one.
 pub(crate) async fn make(
     shared: &Shared,
     docker: &Docker,
@@ -102,7 +102,7 @@ pub(crate) async fn share(
     Ok(())
 }
 
-/// Whether the Engine's folder is this process's to see, with what is mounted there.
+/// Whether this process can see the Engine's folder with its mount.
 fn is_mounted(folder: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
 

@@ -69,8 +69,8 @@ async fn holder(docker: &Docker, range: &str) -> Option<String> {
     ))
 }
 
-/// Makes the node's network with the first of these ranges that the Engine has free, so that clusters which use the same Engine do not get
-/// in each other's way; `None` where the Engine is not there, or has none of them free. The network is the node's from then on.
+/// Creates the node's network with the first of these ranges that is free on the Engine, so that clusters do not collide. `None` if the
+/// Engine is absent or no range is free. The network is the node's from then on.
 pub async fn reserve(
     mut options: DockerOptions,
     ranges: impl IntoIterator<Item = (Ipv4Addr, u8)>,

@@ -1,4 +1,4 @@
-//! What a Docker runtime is started with.
+//! The options of a Docker runtime.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ pub const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
 pub struct DockerOptions {
     /// The Engine's socket.
     pub socket: PathBuf,
-    /// What tells this cluster from others that use the same Engine: letters and digits.
+    /// The cluster's unique name on this Engine: letters and digits.
     pub cluster: String,
     /// The node's name.
     pub node: String,
@@ -36,7 +36,7 @@ impl DockerOptions {
         format!("coracle-{}-{}", self.cluster, self.node)
     }
 
-    /// The process that what is made is of use to: this one, where nothing is kept that another could take it over by.
+    /// The owner of new objects: this process, if the cluster keeps no state from which another could adopt them.
     pub(crate) fn owner(&self) -> Option<Owner> {
         if self.state_dir.is_some() { None } else { Owner::of_this_process() }
     }

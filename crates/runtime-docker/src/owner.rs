@@ -1,8 +1,8 @@
-//! Who made something on the Engine that nobody else will ever take over, and whether that process is still there.
+//! The process that owns objects which no other process can adopt, and whether it still runs.
 //!
-//! The containers of a cluster that keeps nothing are of use to the process that made them alone. An owner names that process so that another
-//! one can tell for certain that it is gone: the machine, its boot, the process namespace, the process and when it began. Whatever
-//! cannot be told for certain counts as living. It reads and removes nothing of the Engine's.
+//! Only their creating process can use the containers of an in-memory cluster. An owner identifies that process by machine, boot, PID
+//! namespace, PID and start time. So another process can prove that it is gone. An owner that cannot be checked counts as alive. This module
+//! does not touch the Engine.
 
 use std::fmt;
 use std::fs;
@@ -22,14 +22,14 @@ pub(crate) struct Owner {
     began: u64,
 }
 
-/// What is known of an owner.
+/// The known state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Life {
-    /// It is there, or nobody here can tell.
+    /// The owner runs, or this process cannot tell.
     Living,
     /// Its process has ended.
     Ended,
-    /// The machine was started anew since: what it made cannot run any more.
+    /// The machine has rebooted since, so the owner's containers cannot be running.
     BeforeBoot,
 }
 
@@ -55,7 +55,7 @@ impl Owner {
         Some(Self { machine, boot, namespace, process, began: began(process)? })
     }
 
-    /// Reads what was written down of one.
+    /// Parses an owner's label.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('/').map(str::to_owned);
         let mut next = || parts.next();

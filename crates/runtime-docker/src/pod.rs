@@ -24,7 +24,7 @@ use crate::volume::PodDir;
 use crate::volume::pins::Pins;
 use crate::{create, images, labels, logs, machine, memory, network, watch};
 
-/// What is said of a container that nobody knows of.
+/// The message for an unknown container.
 const UNKNOWN: &str = "the container is not there";
 /// The signal that asks a container to end where its image names none.
 const SIGTERM: &str = "SIGTERM";
@@ -115,7 +115,7 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Removes containers of the pod that the agent does not know of: what was left while nobody looked.
+    /// Removes the pod's leftover containers, which the agent does not know.
     async fn remove_strangers(&self, docker: &Docker) -> Result<(), String> {
         let known: Vec<String> = self.shared.of_pod(&self.uid).into_iter().map(|(_, tracked)| tracked.docker).collect();
         for (id, container_labels) in self.found(docker).await? {
@@ -139,13 +139,13 @@ impl PodWorker {
         if let Some(id) = self.shared.running_sandbox(&self.uid) {
             return Ok(id);
         }
-        // Others who are in the pod want it, too; who comes second finds it made.
+        // The pod's guests need the sandbox too. The second caller finds it created.
         let gate = self.shared.gate(&self.uid);
         let _entered = gate.lock().await;
         if let Some(id) = self.shared.running_sandbox(&self.uid) {
             return Ok(id);
         }
-        // It may have ended, with the Engine or by somebody's hand.
+        // It may have ended, with the Engine or by a user's hand.
         let id = self.ensure_sandbox(docker, sandbox).await?;
         self.shared.set_sandbox(&self.uid, id.clone(), sandbox.address);
         Ok(id)
@@ -185,7 +185,8 @@ impl PodWorker {
         if !sandbox.namespaces.host_network {
             self.ensure_network(docker).await?;
         }
-        // The first sandbox shows whether the Engine can protect what it runs; the others would all find out for themselves.
+        // The first sandbox shows whether the Engine can protect its containers from the OOM killer; the others would all
+        // find out for themselves.
         let known = self.shared.protection_known.lock().await;
         let learning = (!*known).then_some(known);
         let made = self.protected_sandbox(docker, sandbox, name).await;
@@ -200,12 +201,12 @@ impl PodWorker {
         let protected = self.shared.protects.load(Ordering::Relaxed);
         let made = self.try_sandbox(docker, sandbox, name, protected).await;
         let Err(why) = made else { return made };
-        // Somebody may have taken the network away.
+        // A user may have taken the network away.
         *self.shared.network_ready.lock().await = false;
         if !protected {
             return Err(why);
         }
-        // An Engine without rights of its own, in a container or without root, cannot protect what it runs.
+        // An Engine without rights of its own, in a container or without root, cannot protect its containers.
         let made = self.try_sandbox(docker, sandbox, name, false).await.map_err(|_| why)?;
         self.shared.protects.store(false, Ordering::Relaxed);
         Ok(made)
@@ -344,7 +345,7 @@ impl PodWorker {
         let body = body.map_err(no_create)?;
         let name = labels::container_name(&sandbox, &spec.id);
         let made = match make(&docker, &name, body.clone()).await {
-            // One of this name from before, which nobody knows of any more.
+            // A leftover container has this name.
             Err(error) if is_conflict(&error) => {
                 watch::remove(&docker, &name).await;
                 make(&docker, &name, body).await
@@ -437,7 +438,7 @@ impl PodWorker {
     }
 }
 
-/// Takes away what holds the parts of volumes in place for a container that is not started yet.
+/// Releases the `subPath` pins of a container that has not started yet.
 async fn release(id: &ContainerId) {
     if let Some(pins) = Pins::of(id) {
         let _ = tokio::task::spawn_blocking(move || pins.release()).await;

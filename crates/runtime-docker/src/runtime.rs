@@ -1,4 +1,4 @@
-//! The runtime itself: its threads, its dispatcher, taking over what runs, and the end.
+//! The runtime itself: its threads, its dispatcher, adoption of containers, and shutdown.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ const THREADS: usize = 2;
 const BLOCKING_THREADS_MAX: usize = 16;
 /// How long a connection to a pod may take to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the agent waits to hear what is there from before.
+/// How long the agent waits for the list of existing containers.
 const EXISTING_WAIT: Duration = Duration::from_secs(5);
 /// How long containers may take to end by themselves when the whole node ends.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
@@ -98,7 +98,7 @@ impl DockerRuntime {
         self.shared.engine.client().map(drop)
     }
 
-    /// Answers a pull with the image of this name that the Engine's store has; whether it has one that no registry has to be asked for.
+    /// Answers a pull from the Engine's store. Returns whether the store has an image that needs no registry.
     pub async fn give_present(&self, pull: PullId, name: &str, policy: PullPolicy) -> bool {
         let Ok(docker) = self.shared.engine.client() else { return false };
         let Some(found) = images::present(&docker, name, policy).await else { return false };
@@ -110,7 +110,7 @@ impl DockerRuntime {
     ///
     /// # Errors
     ///
-    /// Why there is no Engine, or what it said.
+    /// The Engine is absent or returns an error.
     pub async fn images(&self) -> Result<Vec<DockerImage>, String> {
         images::list(&self.shared.engine.client()?).await
     }
@@ -119,7 +119,7 @@ impl DockerRuntime {
     ///
     /// # Errors
     ///
-    /// Why there is no Engine, or what it said of the archive.
+    /// The Engine is absent or refuses the archive.
     pub async fn load(
         &self,
         name: &str,
@@ -197,7 +197,7 @@ impl DockerRuntime {
     }
 }
 
-/// A folder for what is not kept, with the name of its owner in it.
+/// A temporary state folder, with the name of its owner in it.
 fn temporary_folder(options: &DockerOptions) -> std::io::Result<tempfile::TempDir> {
     let folder = tempfile::Builder::new().prefix(sweep::FOLDER).tempdir()?;
     if let Some(owner) = options.owner() {
@@ -243,10 +243,10 @@ async fn end(docker: &bollard::Docker, id: &str) {
     let _ = wait.next().await;
 }
 
-/// What runs, and what ended and was not removed, from before; it is known from now on, and its output is read.
+/// Adopts the running and exited containers from before this start, and follows their output.
 async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
     let Ok(docker) = shared.engine.client() else { return Vec::new() };
-    // An Engine that hangs must not keep the whole node waiting: what it has is looked at when it answers again.
+    // An Engine that hangs must not keep the whole node waiting: the runtime lists its containers when it answers again.
     let listing = tokio::time::timeout(EXISTING_WAIT, watcher::list(shared, &docker));
     let Ok(Ok(found)) = listing.await else { return Vec::new() };
     shared.found(watcher::pods_of(&found));
@@ -419,7 +419,7 @@ impl Runtime for DockerRuntime {
             let address = address.ok_or_else(|| OpenError("connection refused: the pod has no sandbox".into()))?;
             let address = SocketAddr::new(address, *port);
             let is_stream = matches!(spec, StreamSpec::Port { .. });
-            // Who comes from inside of the pod reaches what listens at its loopback, where this process gets in there.
+            // A client from inside the pod reaches its loopback, if this process can enter the pod's network.
             let network = match from {
                 Some(from) if from.ip().is_loopback() => inside::network(&shared, pod).await.ok(),
                 _ => None,

@@ -1,7 +1,7 @@
 //! The image of sandboxes, made here byte by byte: nothing can be pulled for it, and a repository holds no binaries.
 //!
-//! A sandbox's only process holds the pod's namespaces. It waits for ever, buries the children that it is left with (it is process 1
-//! where a pod's containers share their processes), and ends when it is asked to.
+//! A sandbox's only process holds the pod's namespaces. It waits until it is asked to end. As process 1 of a shared PID namespace,
+//! it also reaps orphans.
 
 use std::io;
 
@@ -15,7 +15,7 @@ const PROGRAM: &str = "sandbox";
 /// The program for x86-64. System calls go by number in `rax`, arguments are in `rdi`, `rsi`, `rdx`, `r10`.
 #[rustfmt::skip]
 const X86_64: &[u8] = &[
-    // rt_sigprocmask(SIG_BLOCK, &signals, NULL, 8): what is blocked can be waited for
+    // rt_sigprocmask(SIG_BLOCK, &signals, NULL, 8): only blocked signals can be waited for
     0x41, 0xba, 0x08, 0x00, 0x00, 0x00,       // mov  r10d, 8
     0xb8, 0x0e, 0x00, 0x00, 0x00,             // mov  eax, 14
     0x31, 0xff,                               // xor  edi, edi
@@ -173,7 +173,7 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// What a program is made of lies inside of it, whatever is changed above: the signals are its last 8 bytes.
+    /// A program must contain its own data after any edit: the signals are its last 8 bytes.
     #[test]
     fn programs_end_with_the_signals_that_they_wait_for() {
         for architecture in ["amd64", "arm64"] {

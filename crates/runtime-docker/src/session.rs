@@ -30,7 +30,7 @@ const SIZES: usize = 8;
 type Output = BoxStream<'static, Result<LogOutput, bollard::errors::Error>>;
 type Input = std::pin::Pin<Box<dyn tokio::io::AsyncWrite + Send>>;
 
-/// What a size is told to.
+/// The target of a resize.
 #[derive(Clone, Debug)]
 enum Terminal {
     Exec(String),
@@ -128,7 +128,7 @@ async fn attach(docker: &Docker, tracked: &Tracked, spec: &SessionSpec) -> Resul
     Ok(session)
 }
 
-/// Docker's two streams as the session's; `ended` is what tells that the output is over.
+/// Docker's two streams as the session's; `ended` signals that the output is over.
 fn join(
     docker: &Docker,
     spec: &SessionSpec,
@@ -153,7 +153,7 @@ fn join(
     }
 }
 
-/// Carries output to who reads it; what nobody asked for, or nobody reads any more, is dropped.
+/// Passes output to its readers, and drops streams without a reader.
 async fn carry(output: Output, mut stdout: DuplexStream, mut stderr: DuplexStream, over: watch::Sender<bool>) {
     let mut output = std::pin::pin!(output.into_stream());
     while let Some(Ok(piece)) = output.next().await {

@@ -1,4 +1,4 @@
-//! What the parts of the runtime share: the Engine, the host, and which containers run.
+//! The state that the parts of the runtime share: the Engine, the host, and which containers run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,7 +49,7 @@ pub(crate) struct Tracked {
 
 impl Tracked {
     pub(crate) fn new(docker: String, state: State, stop_signal: String) -> Self {
-        // Who has not begun to read has nothing left to read.
+        // Before a reader starts, the output counts as drained.
         let (reading, drained) = watch::channel(true);
         Self { docker, state, stop_signal, tty: false, drained, reading: Arc::new(reading) }
     }
@@ -64,9 +64,9 @@ struct KnownSandbox {
     address: IpAddr,
     /// It was seen running, and nothing was heard since that could have ended it.
     runs: bool,
-    /// Its network, once somebody wanted to get in.
+    /// Its network, once a caller has entered it.
     network: Option<PodNetwork>,
-    /// Held by who has it made again.
+    /// Held while a task recreates the sandbox.
     gate: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -83,16 +83,16 @@ pub(crate) struct Shared {
     sandboxes: Mutex<BTreeMap<Uid, KnownSandbox>>,
     /// The volumes of pods, by name.
     volumes: Mutex<BTreeMap<Uid, BTreeMap<String, Place>>>,
-    /// The pods of which the Engine may have something; `None`: any. What nothing was ever asked for need not be looked for.
+    /// The pods of which the Engine may have something; `None`: any. Other pods need no lookup.
     touched: Mutex<Option<BTreeSet<Uid>>>,
     /// Commands of probes that run on after their time, by Docker's id of each.
     lingering: Mutex<BTreeMap<ContainerId, Vec<String>>>,
-    /// The agent was told what is there from before, and whether that was known or the Engine was away.
+    /// Whether the agent got the list of existing containers, and whether the Engine was available for it.
     pub(crate) told_existing: AtomicBool,
     pub(crate) saw_existing: AtomicBool,
-    /// The Engine can tell the kernel what to end last.
+    /// The Engine can lower a process's OOM score.
     pub(crate) protects: AtomicBool,
-    /// Whether that was seen; who sees to it holds the lock.
+    /// Whether that is known. The task that finds out holds the lock.
     pub(crate) protection_known: tokio::sync::Mutex<bool>,
     /// The network was found or made since the Engine was connected.
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
@@ -151,7 +151,7 @@ impl Shared {
         self.containers().iter().map(|(id, tracked)| (id.clone(), tracked.clone())).collect()
     }
 
-    /// Those of a pod.
+    /// The containers of a pod.
     pub(crate) fn of_pod(&self, pod: &Uid) -> Vec<(ContainerId, Tracked)> {
         self.all().into_iter().filter(|(id, _)| id.pod == *pod).collect()
     }
@@ -190,7 +190,7 @@ impl Shared {
         self.touched().as_mut().is_none_or(|touched| !touched.insert(pod.clone()))
     }
 
-    /// Changes how a container stands; what it was before.
+    /// Sets a container's state and returns the previous one.
     pub(crate) fn set_state(&self, id: &ContainerId, state: State) -> Option<State> {
         self.containers().get_mut(id).map(|tracked| std::mem::replace(&mut tracked.state, state))
     }
@@ -212,7 +212,7 @@ impl Shared {
         sandboxes.insert(pod.clone(), KnownSandbox { docker, address, runs: true, network, gate });
     }
 
-    /// What is held while a pod's sandbox is made again.
+    /// The lock for recreating a pod's sandbox.
     pub(crate) fn gate(&self, pod: &Uid) -> Arc<tokio::sync::Mutex<()>> {
         self.sandboxes().get(pod).map(|known| Arc::clone(&known.gate)).unwrap_or_default()
     }
@@ -247,7 +247,7 @@ impl Shared {
         self.all_volumes().remove(pod);
     }
 
-    /// Something went wrong that a sandbox which does not run explains: of this pod, or of all.
+    /// Marks the sandbox of one pod, or of all, as possibly stopped after a failure.
     pub(crate) fn doubt(&self, pod: Option<&Uid>) {
         for (_, sandbox) in self.sandboxes().iter_mut().filter(|(uid, _)| pod.is_none_or(|pod| pod == *uid)) {
             sandbox.runs = false;
@@ -280,7 +280,7 @@ pub(crate) fn no_create(why: impl Into<String>) -> ContainerError {
     ContainerError::Create(why.into())
 }
 
-/// How a container ends that nobody knows of any more.
+/// The exit of a container that has vanished.
 pub(crate) fn lost(message: &str) -> Exit {
     Exit {
         code: 137,

@@ -1,4 +1,4 @@
-//! What containers use, as Docker measures it.
+//! The resource usage of containers, as Docker measures it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::shared::{Shared, State};
 /// How many containers are measured at one time.
 const MEASURED_AT_ONCE: usize = 8;
 
-/// The use of all running containers, by the text of their ids; what cannot be measured is left out.
+/// The use of all running containers, by the text of their ids; a container that cannot be measured is left out.
 pub(crate) async fn usage(shared: &Arc<Shared>) -> BTreeMap<String, Usage> {
     let Ok(docker) = shared.engine.client() else { return BTreeMap::new() };
     let running = shared.all().into_iter().filter(|(_, tracked)| tracked.state == State::Running);
@@ -26,7 +26,7 @@ pub(crate) async fn usage(shared: &Arc<Shared>) -> BTreeMap<String, Usage> {
     measured.buffer_unordered(MEASURED_AT_ONCE).filter_map(|found| async { found }).collect().await
 }
 
-/// What the containers of a pod that run have written outside of volumes, in bytes, by their names. The Engine looks through all of it.
+/// The bytes that each running container of a pod has written outside volumes. The Engine scans all those files.
 pub(crate) async fn written(shared: &Shared, pod: &Uid) -> BTreeMap<String, u64> {
     let Ok(docker) = shared.engine.client() else { return BTreeMap::new() };
     let running = shared.of_pod(pod).into_iter().filter(|(_, tracked)| tracked.state == State::Running);
@@ -47,7 +47,7 @@ async fn measure(docker: &Docker, id: &str) -> Option<Usage> {
     stats.next().await?.ok().map(|stats| usage_of(&stats))
 }
 
-/// The working set: what could be written back at once does not count.
+/// The working set: reclaimable memory does not count.
 fn usage_of(stats: &ContainerStatsResponse) -> Usage {
     let memory = stats.memory_stats.clone().unwrap_or_default();
     let parts = memory.stats.unwrap_or_default();

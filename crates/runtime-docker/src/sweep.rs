@@ -1,7 +1,7 @@
-//! What clusters that kept nothing have left on the Engine when their process was killed: found by the owner on it, and removed.
+//! Finds the leftovers of killed in-memory clusters by their owner label, and removes them.
 //!
-//! Only what has a Coracle owner's label is looked at, and only what is of an owner that is certainly gone is touched ([`Owner::life`]).
-//! Clusters that keep their state have no such label: their containers run on until they are taken over.
+//! The sweep removes only objects whose labelled owner is certainly gone ([`Owner::life`]). Clusters that keep their state have no such
+//! label: their containers run on until they are taken over.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -17,11 +17,11 @@ use crate::{machine, watch};
 
 /// How many containers are removed at a time.
 const REMOVED_AT_ONCE: usize = 8;
-/// What the folder of a cluster that keeps nothing is called, and the file in it that says whose it is.
+/// The name prefix of an in-memory cluster's folder, and the file that names its owner.
 pub(crate) const FOLDER: &str = "coracle-docker-";
 pub(crate) const OWNER_FILE: &str = "owner";
 
-/// What an owner has on the Engine, by name or id.
+/// An owner's objects on the Engine, by name or id.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Estate {
     /// Containers, and which of them run.
@@ -30,7 +30,7 @@ struct Estate {
     networks: Vec<String>,
 }
 
-/// Removes what owners that are gone have left, on the Engine and in the folder for temporary files.
+/// Removes the leftovers of dead owners, on the Engine and in the folder for temporary files.
 pub(crate) async fn abandoned(docker: &Docker) {
     let estates = match estates(docker).await {
         Ok(estates) => estates,
@@ -53,12 +53,12 @@ pub(crate) async fn abandoned(docker: &Docker) {
     }
 }
 
-/// Whether nobody will miss it.
+/// Whether the owner's objects are safe to remove.
 fn is_free(owner: &Owner, estate: &Estate, life: impl Fn(&Owner) -> Life) -> bool {
     match life(owner) {
         Life::Living => false,
         Life::Ended => true,
-        // What runs began after the boot, so it is not what it seems.
+        // A running container started after the boot, which contradicts its label.
         Life::BeforeBoot => !estate.containers.iter().any(|(_, runs)| *runs),
     }
 }

@@ -1,10 +1,10 @@
 //! The files of a pod: folders that containers mount, and those of the containers themselves (termination message, hosts, resolver).
 //!
-//! Volumes of given files change as a kubelet changes them: what a container sees are links through `..data`, and `..data` is renamed to
-//! a new folder in one step, so a reader sees all of the old contents or all of the new.
+//! Projected files change as under a kubelet. A container sees links through `..data`, and one rename points `..data` at a new folder.
+//! So a reader sees all old contents or all new ones.
 //!
 //! A container may put links into a volume that it writes to, at any moment. So the path of a `subPath` in such a volume is never looked up
-//! here and mounted later: the part is pinned ([`pins`]), or Docker Engine gets the volume and finds the part without leaving it.
+//! here and mounted later. The part is pinned ([`pins`]), or Docker Engine gets the volume and finds the part without leaving it.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -21,11 +21,11 @@ use pins::Pins;
 
 /// The most of a termination message that is read: Kubernetes' own bound.
 const TERMINATION_MESSAGE_MAX: u64 = 4_096;
-/// The link through which given files are seen, and what its next target is called until it is renamed.
+/// The link through which given files are seen, and the temporary name of its replacement.
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_next";
 
-/// Something in a container's file system.
+/// A mount in a container's file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Mounted {
     /// A path of the node.
@@ -84,7 +84,7 @@ impl PodDir {
         Ok(())
     }
 
-    /// What the pod has in its volumes; what containers wrote elsewhere is Docker's.
+    /// The disk usage of the pod's volumes. Docker measures the containers' other files.
     pub(crate) fn used(&self) -> StorageUse {
         let volumes = fs::read_dir(self.0.join("volumes")).into_iter().flatten().flatten();
         let size =
@@ -106,7 +106,7 @@ impl PodDir {
         })
     }
 
-    /// Makes a volume, or replaces what is in it; `None`: it is one that Docker keeps in memory.
+    /// Makes a volume, or replaces its contents; `None`: it is one that Docker keeps in memory.
     pub(crate) fn write_volume(&self, name: &str, source: &VolumeSource, group: Option<u32>) -> Result<Place, String> {
         let folder = self.0.join("volumes").join(one_component(name)?);
         match source {
@@ -128,7 +128,7 @@ impl PodDir {
         }
     }
 
-    /// The files of a container, and where it sees what it mounts.
+    /// Prepares a container's files and mounts.
     pub(crate) fn prepare(
         &self,
         spec: &ContainerSpec,
@@ -140,7 +140,7 @@ impl PodDir {
             private_dir(parent).map_err(at("make", parent))?;
         }
         fs::write(&message, b"").map_err(at("write", &message))?;
-        // Whoever the container runs as may write it.
+        // Any user of the container may write it.
         fs::set_permissions(&message, fs::Permissions::from_mode(0o666)).map_err(at("write", &message))?;
         let is_mounted = |path: &str| spec.mounts.iter().any(|mount| same_path(&mount.path, path));
         let own = |host: PathBuf, path: &str, read_only| Mounted::Path {
@@ -174,7 +174,7 @@ impl PodDir {
         Ok(self.container(&spec.id.container, spec.id.instance)?.join("termination-message"))
     }
 
-    /// What an instance left as its termination message.
+    /// An instance's termination message.
     pub(crate) fn termination_message(&self, container: &str, instance: u32) -> Option<String> {
         let path = self.container(container, instance).ok()?.join("termination-message");
         let mut bytes = Vec::new();
@@ -280,13 +280,13 @@ fn host_path(path: &Path, expects: &str) -> Result<(), String> {
         "Socket" => check(kind().is_some_and(|kind| kind.is_socket()), "socket file"),
         "CharDevice" => check(kind().is_some_and(|kind| kind.is_char_device()), "character device"),
         "BlockDevice" => check(kind().is_some_and(|kind| kind.is_block_device()), "block device"),
-        // Docker mounts only what is there; engines without Kubernetes make a folder, and so do kubelets.
+        // Docker mounts only existing paths; engines without Kubernetes make a folder, and so do kubelets.
         _ if kind().is_none() => fs::create_dir_all(path).map_err(at("make", path)),
         _ => Ok(()),
     }
 }
 
-/// Puts exactly these files into a volume, in one step for who reads them.
+/// Puts exactly these files into a volume, atomically for readers.
 fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(at("make", folder))?;
     own(folder, group, 0o755)?;
@@ -320,7 +320,7 @@ fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     Ok(())
 }
 
-/// The other of two names, so that what is shown is never written to.
+/// The other of two names, so that the visible folder is never written to.
 fn next_name(current: Option<&Path>) -> String {
     if current == Some(Path::new("..0")) { "..1".into() } else { "..0".into() }
 }
@@ -333,7 +333,7 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
     let mut options = fs::OpenOptions::new();
     let mut opened = options.write(true).create_new(true).mode(0o600).open(&path).map_err(at("write", &path))?;
     opened.write_all(&file.contents).map_err(at("write", &path))?;
-    // Who is of the pod's group reads it, whatever the volume's mode.
+    // The pod's group may read it, regardless of the volume's mode.
     let mode = if group.is_some() { file.mode | 0o040 } else { file.mode };
     fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(at("write", &path))?;
     match group {
@@ -372,7 +372,7 @@ fn count(folder: &Path) -> usize {
     entries.map(|entry| if entry.path().is_dir() { count(&entry.path()) } else { 1 }).sum()
 }
 
-/// Sets who may use a folder of a volume; one of a group is inherited by what is made in it.
+/// Sets the group and mode of a volume's folder. New files inherit the group.
 fn own(folder: &Path, group: Option<u32>, mode: u32) -> Result<(), String> {
     let mode = if group.is_some() { mode | 0o2070 } else { mode };
     let found = fs::metadata(folder).map_err(at("read", folder))?;
@@ -430,7 +430,7 @@ pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// What a folder takes up on the disk with all that is in it. Links are not followed, and what goes away meanwhile counts for nothing.
+/// The disk usage of a whole folder. It follows no links and skips files that vanish meanwhile.
 fn size_below(path: &Path) -> u64 {
     let (mut total, mut waiting) = (0, vec![path.to_owned()]);
     while let Some(path) = waiting.pop() {

@@ -1,4 +1,4 @@
-//! What happens to containers: Docker's events, and after each break a look at everything that is ours.
+//! Watches containers through Docker's events, and lists all of ours again after each disconnection.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::{labels, sweep};
 
 /// How long the end of a container waits for the rest of its output to be read: a following client hears nothing after the end.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
-/// What is said of a container that somebody else removed.
+/// The message for a container that another client of the Engine removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
-/// Keeps the connection, and tells what happens, until the runtime goes. `looked` is told once the Engine was looked for.
+/// Keeps the connection, and reports events, until the runtime goes. `looked` is told once the Engine was looked for.
 ///
 /// After a defect the watch starts again: without the watch the node would hear of no container's end.
 pub(crate) async fn keep(shared: Arc<Shared>, looked: watch::Sender<bool>) {
@@ -66,7 +66,7 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     let mut filters = labels::filter(&shared.options, None);
     filters.insert("type".into(), vec!["container".into()]);
     filters.insert("event".into(), vec!["die".into(), "destroy".into()]);
-    // From before the look, so that nothing falls between the two; what is told twice is heard once.
+    // Events start before the listing, so none falls between the two. Duplicates are ignored.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().to_string();
     let options = EventsOptions { since: Some(since), until: None, filters: Some(filters) };
     let mut events = std::pin::pin!(docker.events(Some(options)));
@@ -99,7 +99,7 @@ pub(crate) fn pods_of(found: &HashMap<String, ContainerSummary>) -> BTreeSet<Uid
     found.values().filter_map(|found| labels::pod(found.labels.as_ref()?)).collect()
 }
 
-/// Compares what is there with what should be.
+/// Compares the Engine's containers with the expected ones.
 async fn look(shared: &Arc<Shared>, docker: &Docker) {
     let found = match list(shared, docker).await {
         Ok(found) => found,
@@ -115,7 +115,7 @@ async fn look(shared: &Arc<Shared>, docker: &Docker) {
             Some(_) => ended(shared, docker, id, None),
         }
     }
-    // Pods that went while the Engine was away; those that it had before anybody asked for them are the agent's to name.
+    // Removes pods that were deleted while the Engine was away. The agent decides about pods from before its first listing.
     if !shared.told_existing.load(Ordering::Acquire) {
         return;
     }
@@ -139,7 +139,7 @@ pub(crate) fn is_alive(state: ContainerSummaryStateEnum) -> bool {
     matches!(state, RUNNING | PAUSED | RESTARTING)
 }
 
-/// Removes a container whatever it does; one that is not there is removed.
+/// Removes a container by force. A missing container counts as removed.
 pub(crate) async fn remove(docker: &Docker, id: &str) -> bool {
     let options = RemoveContainerOptions { force: true, v: true, link: false };
     match docker.remove_container(id, Some(options)).await {
@@ -186,13 +186,13 @@ pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
         let docker = docker.clone();
         tokio::spawn(async move {
             let options = KillContainerOptions { signal: "KILL".into() };
-            // One that does not run needs no end.
+            // Ignore the error for a container that does not run.
             let _ = docker.kill_container(&tracked.docker, Some(options)).await;
         });
     }
 }
 
-/// A container ended: what there is to say of that is gathered and told.
+/// Collects and reports the details of a container's exit.
 pub(crate) fn ended(shared: &Arc<Shared>, docker: &Docker, id: ContainerId, code: Option<i32>) {
     match shared.container(&id).map(|tracked| tracked.state) {
         Some(State::Running) => {
@@ -217,7 +217,7 @@ pub(crate) async fn drained(mut container: Tracked) {
     let _ = tokio::time::timeout(DRAIN_WAIT, container.drained.wait_for(|drained| *drained)).await;
 }
 
-/// What a container left at its termination message path.
+/// A container's termination message.
 pub(crate) fn last_words(shared: &Shared, id: &ContainerId) -> Option<String> {
     shared.pod_dir(&id.pod).ok()?.termination_message(&id.container, id.instance)
 }

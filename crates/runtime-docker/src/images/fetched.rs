@@ -19,7 +19,7 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    /// Those that a folder has the list of.
+    /// Reads the list from a folder.
     pub(crate) fn read(folder: &Path) -> Self {
         let file = folder.join("fetched-images");
         let ids = fs::read_to_string(&file).unwrap_or_default().lines().map(str::to_owned).collect();

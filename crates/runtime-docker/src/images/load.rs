@@ -15,7 +15,7 @@ use crate::engine::sentence;
 
 /// How long an archive may take to come and to be unpacked.
 const LOAD_WAIT: Duration = Duration::from_hours(1);
-/// What Docker says of each image that it took out of an archive: of one with a name, and of one without.
+/// The prefixes of Docker's messages for a loaded image, with and without a name.
 const LOADED: [&str; 2] = ["Loaded image: ", "Loaded image ID: "];
 /// The most images of an archive.
 const IMAGES_MAX: usize = 64;
@@ -24,7 +24,7 @@ const IMAGES_MAX: usize = 64;
 ///
 /// # Errors
 ///
-/// What Docker said; or that the archive has several images and none of this name.
+/// Docker's error, or an archive with several images and none of this name.
 pub(crate) async fn load(
     docker: &Docker,
     name: &str,

@@ -1,4 +1,4 @@
-//! Where an image of Docker's store came from: a registry is asked for what came from one, and for nothing else.
+//! The origin of an image in Docker's store. The runtime asks a registry only for images that came from one.
 
 use bollard::ClientVersion;
 use bollard::models::ImageInspect;
@@ -52,7 +52,7 @@ fn repository(name: &str) -> Option<String> {
     Some(repository.to_owned())
 }
 
-/// A repository as the containerd image store remembers it: its registry has no port, and one without a dot is taken for a user of Docker Hub.
+/// A repository as the containerd image store remembers it. Its registry has no port, and one without a dot is taken for a user of Docker Hub.
 fn remembered(repository: &str) -> String {
     let repository = repository.strip_prefix("docker.io/").unwrap_or(repository);
     match repository.split_once('/') {

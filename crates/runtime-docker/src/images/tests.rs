@@ -27,7 +27,7 @@ fn an_images_id_is_its_digest_at_the_registry_where_it_has_one() {
     assert_eq!(info("web:v1", &found, None).id, "web@sha256:ef");
 }
 
-/// An Engine whose registries know no image, with one that is named `web:latest`, and what comes of a pod that wants it.
+/// An Engine whose registries know no image, with one that is named `web:latest`, and the result of a pull.
 async fn wanted(image: &str, policy: PullPolicy, digests: &str) -> (Result<ImageInfo, ImageError>, usize) {
     wanted_by(&Fetched::read(tempfile::tempdir().unwrap().path()), image, policy, digests).await
 }

@@ -1,4 +1,4 @@
-//! The log of a container that has a terminal. Docker sends it without frames, and the client of its API waits for the ends of lines, which a
+//! The log of a container that has a terminal. Docker sends it without frames. The client of its API waits for the ends of lines, which a
 //! program that draws over its line never writes. So it is asked for here, and cut where Docker cut it.
 
 use std::path::{Path, PathBuf};
@@ -12,9 +12,9 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
-/// What Docker cuts longer lines into, in bytes.
+/// The size at which Docker splits lines, in bytes.
 pub(super) const PIECE_BYTES: usize = 16 << 10;
-/// What Docker puts before each piece: its time with nine digits after the second, and a space.
+/// Docker's prefix of each piece: its time with nine digits after the second, and a space.
 const STAMP_BYTES: usize = 31;
 
 /// The pieces of a log from that second on, each with its time.
@@ -29,9 +29,9 @@ pub(super) fn pieces(
 }
 
 enum State {
-    /// Of the Engine at a socket, for a path.
+    /// The request to send: the Engine's socket and the path.
     Asking(PathBuf, String),
-    /// With what was read and not taken: less than a piece, and what came together with its end.
+    /// With the unconsumed bytes: less than a piece, plus the rest of the last read.
     Reading(Incoming, BytesMut),
     Ended(BytesMut),
 }
@@ -73,7 +73,7 @@ async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
     }
 }
 
-/// Takes the next piece: a line, a part of a long one, or what is left at the end.
+/// Takes the next piece: a line, a part of a long one, or the remainder at the end.
 fn cut(read: &mut BytesMut, is_end: bool) -> Option<Bytes> {
     let text = read.get(STAMP_BYTES..).unwrap_or_default();
     let part = &text[..text.len().min(PIECE_BYTES)];

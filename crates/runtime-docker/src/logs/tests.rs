@@ -23,7 +23,7 @@ fn frame(output: u8, millis: i64, text: &str) -> Vec<u8> {
 const FOLLOWING: &str = "GET /containers/docker-id/logs?follow=true";
 const ENDED: &[u8] = br#"{"Id":"docker-id","State":{"Running":false}}"#;
 
-/// What the host has of a container that has ended, once the runtime says that it has read everything.
+/// The host's log of a container that has ended, once the runtime says that it has read everything.
 async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
     let (folder, host) = (tempfile::tempdir().unwrap(), Arc::new(FakeHost::default()));
     let mut options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
@@ -42,7 +42,7 @@ async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
 
 #[tokio::test]
 async fn what_an_engine_did_not_tell_its_follower_before_the_container_ended_is_read_after_it() {
-    // Standard error is in the log before what was written to standard output a moment earlier.
+    // Standard error is in the log before a line written to standard output a moment earlier.
     let told = [frame(1, 5_000, "first\n"), frame(2, 5_002, "oops\n"), frame(1, 5_001, "second\n")].concat();
     let whole = [&told[..], &frame(1, 5_003, "last")].concat();
     let engine = FakeEngine::new(move |request| match request {

@@ -1,7 +1,7 @@
 //! Parts of volumes that containers write to, held in place while a container is made.
 //!
 //! A container may put links into such a volume at any moment, so the path of a `subPath` must be looked up once. The part is opened inside of the
-//! volume and mounted, by its open handle, at a place that no container reaches; the Engine mounts it from there. Once the container runs, it has a
+//! volume and mounted, by its open handle, at a place that no container reaches. The Engine mounts it from there. Once the container runs, it has a
 //! mount of its own, and the pin is taken away. This takes root, and the Engine on the same machine.
 
 use std::cell::Cell;
@@ -27,7 +27,7 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// Those of a container; `None` where this process may not mount.
+    /// The pins of a container; `None` where this process may not mount.
     pub(crate) fn of(id: &ContainerId) -> Option<Self> {
         use std::os::unix::fs::MetadataExt as _;
 
@@ -54,11 +54,11 @@ impl Pins {
         Ok(place)
     }
 
-    /// Takes all of them away; what they lead to stays.
+    /// Removes all pins, but not their targets.
     pub(crate) fn release(&self) {
         for pin in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let _ = umount2(&pin.path(), MntFlags::MNT_DETACH);
-            // Neither deletes what is in a folder, and both fail while something is mounted there.
+            // Neither deletes a folder's contents, and both fail while something is mounted there.
             let _ = fs::remove_file(pin.path()).or_else(|_| fs::remove_dir(pin.path()));
         }
         let _ = fs::remove_dir(&self.folder);
