@@ -26,7 +26,7 @@ const MESSAGE_MAX: usize = 4_096;
 
 type Running = Pin<Box<dyn Future<Output = wasmtime::Result<()>> + Send>>;
 
-/// What a container is made of.
+/// The inputs of a container.
 pub(crate) struct Made {
     pub(crate) args: Vec<String>,
     pub(crate) env: Vec<String>,
@@ -97,7 +97,7 @@ impl Container {
         }
     }
 
-    /// Ends it so, whatever it is at.
+    /// Ends the container with this exit, in any state.
     pub(crate) fn end(&mut self, exit: Exit) {
         self.state = State::Ended(exit);
     }
@@ -124,13 +124,13 @@ impl Container {
         Ok(())
     }
 
-    /// Instructions a second: a core's, or what the limits leave of them.
+    /// Instructions a second: a core's, or fewer under a limit.
     fn pace(&self) -> u64 {
         let cpu = self.limits.cpu_millis.map_or(FUEL_A_SECOND, |millis| millis.saturating_mul(FUEL_A_SECOND / 1_000));
         cpu.min(self.limits.fuel_per_second.unwrap_or(u64::MAX)).clamp(1, FUEL_A_SECOND)
     }
 
-    /// What so many instructions take with what the limits leave of a core.
+    /// The duration of `fuel` instructions under the container's limits.
     fn time(&self, fuel: u64) -> Duration {
         let nanos = u128::from(fuel) * 1_000_000_000 / u128::from(self.pace());
         core_time(fuel).max(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)))
@@ -200,7 +200,7 @@ impl Container {
         (!message.is_empty()).then(|| String::from_utf8_lossy(&message).into_owned())
     }
 
-    /// What it wrote since it was last asked.
+    /// Its output since the last call.
     pub(crate) fn take_output(&mut self) -> Vec<(LogStream, Vec<u8>)> {
         match &self.state {
             State::Running { ledger, .. } | State::Ending { ledger, .. } => std::mem::take(&mut locked(ledger).output),
@@ -208,7 +208,7 @@ impl Container {
         }
     }
 
-    /// What it uses, while it runs.
+    /// Its usage, while it runs.
     pub(crate) fn usage(&self) -> Option<Usage> {
         let State::Running { ledger, .. } = &self.state else { return None };
         let used = locked(ledger).used();

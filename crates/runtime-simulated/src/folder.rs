@@ -16,7 +16,7 @@ const ENTRIES_MAX: usize = 10_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Folder(Arc<Mutex<Tree>>);
 
-/// By path from the root, without slashes at its ends: a folder stands before what is in it.
+/// By path from the root, without slashes at its ends: a folder stands before its contents.
 #[derive(Debug)]
 struct Tree {
     entries: BTreeMap<String, Entry>,
@@ -25,7 +25,7 @@ struct Tree {
     next_inode: u64,
 }
 
-/// What a path leads to.
+/// The target of a path.
 #[derive(Clone, Debug)]
 pub(crate) enum Entry {
     /// A folder and its number.
@@ -34,7 +34,7 @@ pub(crate) enum Entry {
     File(File),
 }
 
-/// A file; it stays readable for who has it open when it is replaced or removed.
+/// A file. An open handle stays readable after a replacement or removal.
 #[derive(Clone, Debug)]
 pub(crate) struct File {
     pub(crate) inode: u64,
@@ -50,7 +50,7 @@ impl File {
         locked(&self.contents).len() as u64
     }
 
-    /// Copies out what lies at an offset; answers how much that was.
+    /// Reads at an offset, and returns the number of bytes.
     pub(crate) fn read(&self, offset: u64, into: &mut [u8]) -> usize {
         let contents = locked(&self.contents);
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(contents.len());
@@ -59,7 +59,7 @@ impl File {
         count
     }
 
-    /// At most so many bytes from its beginning.
+    /// The first `limit` bytes at most.
     pub(crate) fn head(&self, limit: usize) -> Vec<u8> {
         let contents = locked(&self.contents);
         contents[..contents.len().min(limit)].to_vec()
@@ -67,7 +67,7 @@ impl File {
 }
 
 impl Folder {
-    /// An empty one that may come to hold so many bytes.
+    /// An empty folder with a capacity of `bytes_max`.
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self(Arc::new(Mutex::new(Tree { entries: BTreeMap::new(), bytes: 0, bytes_max, next_inode: 2 })))
     }
@@ -77,7 +77,7 @@ impl Folder {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Makes these files all that is in it. Who has one open sees what it held.
+    /// Replaces the contents with these files. Open handles keep the old contents.
     pub(crate) fn replace(&self, files: &[VolumeFile]) {
         let mut tree = locked(&self.0);
         tree.entries.clear();
@@ -93,7 +93,7 @@ impl Folder {
         }
     }
 
-    /// What a path leads to; the empty path is the folder itself.
+    /// The entry at a path; the empty path is the folder itself.
     pub(crate) fn find(&self, path: &str) -> Result<Entry, Errno> {
         let tree = locked(&self.0);
         if path.is_empty() {
@@ -103,7 +103,7 @@ impl Folder {
         tree.entries.get(path).cloned().ok_or(Errno::NOENT)
     }
 
-    /// The names in a folder, each with what it is.
+    /// The names in a folder, each with its entry.
     pub(crate) fn list(&self, path: &str) -> Result<Vec<(String, Entry)>, Errno> {
         match self.find(path)? {
             Entry::File(_) => Err(Errno::NOTDIR),
@@ -195,7 +195,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Writes at an offset; what lies between the file's end and there becomes zeros. All of it, or nothing.
+    /// Writes at an offset, and fills any gap with zeros. All of it, or nothing.
     pub(crate) fn write(&self, file: &File, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let end = offset.checked_add(bytes.len() as u64).ok_or(Errno::FBIG)?;
         if end > file.len() {

@@ -1,4 +1,4 @@
-//! What belongs to one simulated guest: its arguments, its open files, its randomness, its memory.
+//! The state of one simulated guest: its arguments, its open files, its randomness, its memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,7 +48,7 @@ pub(crate) struct Preopen {
     pub(crate) read_only: bool,
 }
 
-/// Something open.
+/// An open stream, folder or file.
 #[derive(Clone, Debug)]
 pub(crate) enum Descriptor {
     /// Standard input: at its end, as `stdin: false` has it.
@@ -72,7 +72,7 @@ pub(crate) struct OpenFile {
     pub(crate) writable: bool,
 }
 
-/// What a guest has open, by number: 0 to 2 are its input, output and errors, preopened folders follow.
+/// A guest's open descriptors, by number: 0 to 2 are its input, output and errors, preopened folders follow.
 #[derive(Debug)]
 pub(crate) struct Descriptors(BTreeMap<u32, Descriptor>);
 

@@ -114,7 +114,7 @@ impl SimulatedImages {
         Ok(())
     }
 
-    /// Answers a pull. Nothing is fetched, whatever the policy is.
+    /// Answers a pull. Nothing is fetched, under any policy.
     pub(crate) fn look_up(&self, name: &str, policy: PullPolicy) -> Result<ImageInfo, ImageError> {
         let canonical = canonical_image_name(name).map_err(|reason| ImageError::InvalidName(reason.to_owned()))?;
         let stored = locked(&self.0.stored);
@@ -149,8 +149,7 @@ impl SimulatedImages {
     }
 }
 
-/// wasmtime with everything fixed that could differ between machines or runs: the bits of NaNs, the results of relaxed instructions, and
-/// the text of a trap. It counts instructions, because they are the guests' time.
+/// wasmtime with deterministic NaN bits, relaxed instructions and trap messages. It counts instructions, because they are the guests' time.
 fn config() -> Config {
     let mut config = Config::new();
     config

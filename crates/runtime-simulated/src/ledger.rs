@@ -1,4 +1,4 @@
-//! A guest's time: how many instructions it has used, what virtual time they take, and what it waits for.
+//! A guest's time: its used instructions, their virtual duration, and its current wait.
 
 use std::task::Poll;
 
@@ -6,7 +6,7 @@ use coracle_base::{Instant, Now};
 use coracle_guest_contract::virtual_core::core_time;
 use coracle_node::runtime::LogStream;
 
-/// What a guest waits for when it gives its turn away.
+/// The reason why a guest yields its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
     /// The turn after this one, as soon as it comes.
@@ -15,25 +15,25 @@ pub(crate) enum Wait {
     Until(Instant),
 }
 
-/// What a guest's hosts and who gives it its turns know of each other.
+/// The state that a guest's host functions share with its scheduler.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     /// Which turn this is.
     turn: u64,
     /// When it began.
     begun: Now,
-    /// What it had used then.
+    /// The fuel used by then.
     begun_used: u64,
     /// Instructions since its start, as of the last look.
     used: u64,
-    /// What it was given at its start.
+    /// The initial fuel.
     tank: u64,
     /// Instructions of a turn.
     slice: u64,
-    /// What it had used when wasmtime last began to count a slice.
+    /// The fuel used when wasmtime last began to count a slice.
     slice_begun: u64,
     wait: Option<Wait>,
-    /// What it wrote and nobody has taken yet.
+    /// The output that the driver has not taken yet.
     pub(crate) output: Vec<(LogStream, Vec<u8>)>,
 }
 
@@ -59,12 +59,12 @@ impl Ledger {
         self.begun_used = self.used;
     }
 
-    /// Looks at what is left in the tank: exact when the guest is not running.
+    /// Records the remaining fuel: exact when the guest is not running.
     pub(crate) fn left(&mut self, fuel: u64) {
         self.used = self.used.max(self.tank.saturating_sub(fuel));
     }
 
-    /// The guest was interrupted: it has used a slice, and what the block that it was in was longer shows at the next look.
+    /// Charges a full slice to an interrupted guest. The next reading shows any overrun of its last block.
     pub(crate) fn interrupted(&mut self) {
         self.slice_begun += self.slice;
         self.used = self.used.max(self.slice_begun);
@@ -80,7 +80,7 @@ impl Ledger {
         self.used
     }
 
-    /// The time as the guest sees it: its turn's beginning and what it has done since.
+    /// The time as the guest sees it: its turn's beginning and its instructions since.
     pub(crate) fn now(&self) -> Now {
         self.begun.after(core_time(self.spent()))
     }
@@ -90,12 +90,12 @@ impl Ledger {
         self.wait = Some(until.map_or(Wait::Turn(self.turn), Wait::Until));
     }
 
-    /// What it waits for.
+    /// The guest's current wait.
     pub(crate) fn waits(&self) -> Option<Wait> {
         self.wait
     }
 
-    /// Whether what it waits for has come; asked at the beginning of a turn, and after the wait began.
+    /// Whether the wait is over; asked at the beginning of a turn, and after the wait began.
     pub(crate) fn poll(&mut self) -> Poll<()> {
         match self.wait {
             Some(Wait::Until(due)) if self.begun.mono < due => Poll::Pending,

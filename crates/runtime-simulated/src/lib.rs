@@ -9,7 +9,7 @@
 //! ten milliseconds; `limits.cpu` (or fuel a second) puts its turns further apart. The guest's clocks show the time of its turn and the
 //! time of its instructions since. A sleeping guest has no turn.
 //!
-//! Guests are core modules with `_start`. Components, services and connections are not simulated: a component cannot be created, and a
+//! Guests are core modules with `_start`. Components, services and connections are not simulated. A component cannot be created, and a
 //! probe is refused a connection, as a command refuses it in production.
 
 #![warn(missing_docs)]
@@ -39,7 +39,7 @@ use pod::Pod;
 
 pub use images::{Error, SimulatedImages};
 
-/// What a container wrote, in order.
+/// A piece of a container's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Output {
     /// Which instance.
@@ -63,7 +63,7 @@ pub struct SimulatedRuntime {
 }
 
 impl SimulatedRuntime {
-    /// A runtime without pods, whose guests draw from this generator, and hold so many bytes of memory together at most.
+    /// A runtime without pods, whose guests draw from this generator, and hold `memory_total` bytes of memory together at most.
     pub fn new(images: SimulatedImages, memory_total: u64, rng: Rng) -> Self {
         Self {
             images,
@@ -86,7 +86,7 @@ impl SimulatedRuntime {
         self.containers.values().filter(|container| container.is_running()).count()
     }
 
-    /// What containers wrote since this was last asked.
+    /// The containers' output since the last call.
     pub fn take_output(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.output)
     }
@@ -115,7 +115,7 @@ impl SimulatedRuntime {
         events
     }
 
-    /// Takes a command; what comes of it at once. That a guest ended is told by [`Self::run`].
+    /// Takes a command and returns its immediate events. [`Self::run`] reports exits.
     pub fn command(&mut self, command: &RuntimeCommand, now: Now) -> Vec<RuntimeEvent> {
         match command {
             // A Wasm container ends with the process that ran it: nothing is there from before.
@@ -230,7 +230,7 @@ impl SimulatedRuntime {
     }
 }
 
-/// What a container wrote in its turn.
+/// A container's output from its turn.
 fn written(id: &ContainerId, container: &mut Container) -> Vec<Output> {
     let output = container.take_output().into_iter();
     output.map(|(stream, bytes)| Output { container: id.clone(), stream, bytes }).collect()

@@ -20,7 +20,7 @@ pub(crate) struct Pod {
 #[derive(Debug)]
 struct Volume {
     folder: Folder,
-    /// Its files come from the cluster: guests only read them, whatever the mount says.
+    /// Its files come from the cluster: guests only read them, even with a writable mount.
     given: bool,
 }
 
@@ -29,7 +29,7 @@ impl Pod {
         Self { sandbox, volumes: BTreeMap::new() }
     }
 
-    /// Makes a volume or replaces what is in it.
+    /// Makes a volume or replaces its contents.
     pub(crate) fn write_volume(&mut self, name: &str, source: &VolumeSource) {
         match source {
             VolumeSource::EmptyDir { size_limit, in_memory: _ } => {
@@ -46,8 +46,8 @@ impl Pod {
         }
     }
 
-    /// Finds or makes everything that a container mounts. WASI gives guests folders, never single files: what is mounted as a
-    /// file is put into a folder of the container's own.
+    /// Finds or makes everything that a container mounts. WASI gives guests folders, never single files: a mounted file is
+    /// put into a folder of the container's own.
     pub(crate) fn prepare(&self, spec: &ContainerSpec) -> Result<Prepared, String> {
         let mut preopens: Vec<Preopen> = Vec::new();
         let mut made: BTreeMap<String, Folder> = BTreeMap::new();

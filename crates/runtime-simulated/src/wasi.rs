@@ -1,7 +1,7 @@
 //! WASI 0.1 for simulated guests: every function is ours, in memory and in virtual time.
 //!
-//! There are clocks, randomness, standard streams, arguments, the environment, waiting, and files in memory. What is not here
-//! (sockets, links, setting times) is not defined, so that a module that imports it is refused when it is linked.
+//! There are clocks, randomness, standard streams, arguments, the environment, waiting, and files in memory. Sockets, links
+//! and setting times are undefined, so linking refuses a module that imports them.
 
 mod files;
 mod paths;

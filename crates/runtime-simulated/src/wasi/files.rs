@@ -1,4 +1,4 @@
-//! What is open: reading, writing, where in it, and what it is.
+//! Operations on descriptors: read, write, seek and stat.
 
 use wasmtime::{Caller, Linker};
 
@@ -6,7 +6,7 @@ use super::{Answer, Errno, Guest, MODULE, Ram, call};
 use crate::folder::Entry;
 use crate::guest::Descriptor;
 
-/// `filetype`: what a descriptor is.
+/// `filetype`: the type of a descriptor.
 const UNKNOWN: u8 = 0;
 const DIRECTORY: u8 = 3;
 const REGULAR_FILE: u8 = 4;
@@ -116,7 +116,7 @@ fn write_at(ram: &Ram<'_>, guest: &mut Guest, fd: u32, (at, count): (u32, u32), 
     Ok(bytes.len() as u32)
 }
 
-/// The bytes of a write. What a guest has in memory may be written from many times over: no more than that at once.
+/// The bytes of a write. A guest can name its memory many times over, so one write is bounded by the memory's size.
 fn gather(ram: &Ram<'_>, at: u32, count: u32) -> Result<Vec<u8>, Errno> {
     let pieces = ram.pieces(at, count)?;
     let total: u64 = pieces.iter().map(|(_, len)| u64::from(*len)).sum();
@@ -267,7 +267,7 @@ fn put_entry(bytes: &mut Vec<u8>, next: u64, name: &str, entry: &Entry) {
     bytes.extend_from_slice(name.as_bytes());
 }
 
-/// What an entry is: its type, number and size.
+/// An entry's type, inode and size.
 pub(super) fn described(entry: &Entry) -> (u8, u64, u64) {
     match entry {
         Entry::Folder(inode) => (DIRECTORY, *inode, 0),

@@ -110,13 +110,13 @@ fn reading(guest: &Guest, clock: u32) -> Result<u64, Errno> {
     }
 }
 
-/// Ends the turn, and goes on when what the ledger says has come.
+/// Ends the turn, and resumes when the ledger's wait is over.
 fn give_turn_away(guest: &Guest) -> impl Future<Output = ()> + Send + use<> {
     let ledger = Arc::clone(&guest.ledger);
     poll_fn(move |_| ledger.lock().unwrap_or_else(PoisonError::into_inner).poll())
 }
 
-/// Something that is waited for.
+/// An event that the guest waits for.
 #[derive(Clone, Copy, Debug)]
 struct Subscription {
     userdata: u64,
