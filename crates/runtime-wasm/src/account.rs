@@ -1,4 +1,4 @@
-//! What one container may use and has used: CPU time, memory, instructions.
+//! The limits and usage of one container: CPU time, memory, instructions.
 //!
 //! Every instance of a container (one for a command, one a request for a service) draws on the same account.
 
@@ -18,8 +18,8 @@ use crate::slices::Slicing;
 
 use self::bucket::Bucket;
 
-/// The period over which CPU and fuel quotas are kept: short enough that a limited service answers evenly, long enough
-/// that an epoch tick is a small part of it.
+/// The period over which CPU and fuel quotas are kept. It is short enough that a limited service answers evenly, and
+/// long enough that an epoch tick is a small part of it.
 const PERIOD: Duration = Duration::from_millis(50);
 /// Instructions after which a guest's count is brought up to date, where no rate asks for more often.
 const FUEL_INTERVAL_MAX: u64 = 10_000_000;
@@ -43,9 +43,9 @@ pub(crate) struct Account {
     fuel_used: AtomicU64,
     fuel_total: Option<u64>,
     fuel: Option<Mutex<Bucket>>,
-    /// Of the threads that its instances spin on.
+    /// The niceness of the threads that its instances spin on.
     pub(crate) niceness: i32,
-    /// What its container asks for, in thousandths of a core.
+    /// The container's CPU request, in thousandths of a core.
     pub(crate) weight: u64,
 }
 

@@ -22,17 +22,17 @@ use crate::stdio::Log;
 use crate::terminal::{Screen, Terminal};
 use crate::volume::{self, PlacedFile};
 
-/// How long the end of a container waits for a guest that waits for a file: a disk that is slow, or another program's end of a pipe.
+/// How long a stopping container waits for a guest that is blocked on a slow disk or a pipe.
 const FILE_MAX: Duration = Duration::from_secs(1);
 
-/// What was asked of a container; it only rises.
+/// The request to end a container. It only escalates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Ending {
     /// To run on.
     No,
-    /// To end as whoever types Ctrl-C at its terminal has it.
+    /// End as by Ctrl-C at the terminal.
     Interrupt,
-    /// To finish what it does and end.
+    /// Finish the current work and end.
     Stop,
     /// To end now.
     Kill,
@@ -65,23 +65,23 @@ pub(crate) struct Container {
     over: watch::Sender<bool>,
 }
 
-/// A standard input that stays open for who attaches.
+/// A standard input that stays open for attaching clients.
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
     pub(crate) flow: Flow,
     pub(crate) writers: Writers,
 }
 
-/// Who writes a standard input.
+/// The writers of a standard input.
 #[derive(Clone, Debug)]
 pub(crate) enum Writers {
-    /// Nobody: the container has a terminal, and no input that anybody could attach to.
+    /// No writer: the container has a terminal, but no input to attach to.
     Nobody,
-    /// The first who attaches; it ends with them.
+    /// The first attached client. The input ends when it leaves.
     First,
-    /// Whoever attaches.
+    /// Every attached client.
     All,
-    /// Whoever attaches, at the container's terminal.
+    /// Every attached client, through the container's terminal.
     Typing(Arc<Mutex<Terminal>>),
 }
 
@@ -150,7 +150,7 @@ impl Container {
         ending.ask(&self.environment.platform.ending);
     }
 
-    /// What ends it from outside: who asked to be told ends by itself, within the grace that the agent gives.
+    /// The weakest request that ends the guest from outside. A guest that imports termination ends by itself within its grace period.
     pub(crate) fn ended_by(&self) -> Ending {
         if self.program.hears_termination { Ending::Kill } else { Ending::Interrupt }
     }
@@ -173,7 +173,7 @@ impl Container {
     pub(crate) fn finish(&self, exit: Exit) {
         self.environment.outputs.end();
         if let Some(input) = &self.input {
-            // Nobody reads it any more.
+            // The input has no reader any more.
             drop(FromGuest(input.flow.clone()));
         }
         self.set_state(State::Ended(exit));
@@ -259,7 +259,7 @@ async fn command(shared: &Arc<Shared>, container: &Arc<Container>, entry: Entry,
             Err(error) => exit::failed(&format!("the runtime failed: {error}")),
         },
         ending = asked(container, container.ended_by()) => {
-            // The guest goes at its next yield, which is at most a slice away, or with the end of what it waits for from a file.
+            // The guest ends at its next yield, within one slice, or when its blocking file call returns.
             task.abort();
             let _ = tokio::time::timeout(FILE_MAX, is_gone).await;
             exit::asked_for(ending)

@@ -1,4 +1,4 @@
-//! wasmtime, configured for all guests, for those that are at several calls at once, and for those whose instructions are counted.
+//! wasmtime's engines: plain, with concurrent calls, and with instruction counting.
 
 use std::collections::hash_map::DefaultHasher;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! What a connection of a service is at: whether a service that ends leaves a request unanswered that it has begun.
+//! Tracks the requests of a connection, to know whether an ending service leaves a begun request unanswered.
 //!
 //! HTTP has no word for "I have not seen your request" when a server closes an idle connection just as the next request comes.
 //! In one process there can be one: [`Drained`](coracle_node::runtime::Drained), which this decides about.
@@ -20,8 +20,8 @@ use wasmtime_wasi_http::WasiBody;
 /// How much is read of a request's body that the guest leaves unread, so that the connection can go on: Go's own figure.
 const UNREAD_MAX: usize = 256 << 10;
 
-/// The requests of one connection. It is changed by the connection's own task, which closes it too, so that who sees the
-/// close sees all of this.
+/// The requests of one connection. The connection's own task updates them and closes the connection, so an observer of
+/// the close sees their final state.
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
     /// Request bodies that are not read to their end, and requests that are not answered to the end.
@@ -112,9 +112,9 @@ impl Drop for Exchange {
 /// The body of a request.
 #[derive(Debug, Default)]
 pub(crate) struct Asked {
-    /// Until it is dropped.
+    /// Present until the drop.
     body: Option<Incoming>,
-    /// Until it is read to its end.
+    /// Present until the body is read to its end.
     exchanges: Option<Arc<Exchanges>>,
 }
 
@@ -172,7 +172,7 @@ impl Drop for Asked {
 #[derive(Debug)]
 pub(crate) struct Answered {
     body: WasiBody,
-    /// Who reads it has waited for it.
+    /// The reader has had to wait for the body.
     waited: bool,
     exchange: Exchange,
 }

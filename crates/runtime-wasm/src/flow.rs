@@ -1,6 +1,6 @@
 //! Bytes between a client and a guest: a bounded queue with a guest's end and a client's.
 //!
-//! The guest's end is a stream of WASI, the client's one of the port. Who finds the queue full waits.
+//! The guest's end is a stream of WASI, the client's one of the port. A writer waits while the queue is full.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,7 +27,7 @@ struct State {
     bytes: VecDeque<u8>,
     /// Nothing more will come.
     ended: bool,
-    /// Nobody reads.
+    /// The reader is gone.
     deaf: bool,
     waiting: Vec<Waker>,
 }
@@ -78,13 +78,13 @@ impl Flow {
         state.changed();
     }
 
-    /// How much may be written now; `None`: nobody reads any more.
+    /// How much may be written now; `None`: the reader is gone.
     pub(crate) fn room(&self) -> Option<usize> {
         let state = self.lock();
         (!state.deaf && !state.ended).then(|| state.room())
     }
 
-    /// Writes, whether there is room or not: who writes has asked before.
+    /// Writes without checking for room. The caller has checked.
     pub(crate) fn put(&self, bytes: &[u8]) {
         let mut state = self.lock();
         if !state.deaf && !state.ended {
@@ -93,7 +93,7 @@ impl Flow {
         }
     }
 
-    /// Waits until there is room or nobody reads.
+    /// Waits until there is room or the reader is gone.
     pub(crate) async fn writable(&self) {
         std::future::poll_fn(|context| {
             let mut state = self.lock();
@@ -106,7 +106,7 @@ impl Flow {
         .await;
     }
 
-    /// Whether there is room for so many bytes, or nobody who reads them; asks to be woken when not.
+    /// Whether `bytes` fit or the reader is gone. Otherwise registers the waker.
     pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
         let mut state = self.lock();
         let there = state.deaf || state.ended || state.room() >= bytes;
@@ -147,7 +147,7 @@ impl Flow {
     }
 }
 
-/// The client's end of what a guest writes.
+/// The client's end of a guest's output.
 #[derive(Debug)]
 pub(crate) struct FromGuest(pub(crate) Flow);
 
@@ -166,7 +166,7 @@ impl Drop for FromGuest {
     }
 }
 
-/// The client's end of what a guest reads.
+/// The client's end of a guest's input.
 #[derive(Debug)]
 pub(crate) struct ToGuest(pub(crate) Flow);
 
@@ -191,7 +191,7 @@ impl Drop for ToGuest {
     }
 }
 
-/// The end of one of the clients that write what a guest reads: the next one goes on where it left.
+/// One attached client's end of a guest's input. The input stays open for the next client.
 #[derive(Debug)]
 pub(crate) struct Attached(pub(crate) Flow);
 
@@ -283,7 +283,7 @@ impl GuestOut {
     }
 }
 
-/// What a terminal shows of what a program writes.
+/// Adds carriage returns to a program's output, as a terminal does.
 pub(crate) fn with_returns(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + bytes.len() / 8);
     for byte in bytes {

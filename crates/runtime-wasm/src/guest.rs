@@ -1,4 +1,4 @@
-//! What belongs to one instance of a guest, and how it is made.
+//! The state of one guest instance, and its creation.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::sockets::{GuestNetwork, Sockets};
 use crate::stdio::{Log, Outputs};
 use crate::surroundings::Surroundings;
 
-/// The most handles of an instance: open files, sockets and their streams, tasks that wait. What this process holds for them is not counted as the
-/// guest's memory: a few megabytes at the most.
+/// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their host memory, a few megabytes at most, does not
+/// count as the guest's.
 const HANDLES_MAX: usize = 4_096;
 
-/// Open files that a guest may have whatever the node is at.
+/// Open files that a guest may have even when the node runs short.
 const FILES_LEFT_ALONE: usize = 64;
 
 /// The state of an instance.
@@ -36,13 +36,13 @@ pub(crate) struct Guest {
     pub(crate) wasi: WasiP1Ctx,
     http: WasiHttpCtx,
     outgoing: Outgoing,
-    /// What it shares with the container's other instances.
+    /// The state shared with the container's other instances.
     pub(crate) platform: Arc<Platform>,
     pub(crate) surroundings: Arc<Surroundings>,
     network: GuestNetwork,
     memory: InstanceMemory,
     account: Arc<Account>,
-    /// What was in the tank after the last look at it.
+    /// The remaining fuel at the last check.
     fuel: u64,
 }
 
@@ -85,13 +85,13 @@ impl Guest {
     }
 }
 
-/// What every instance of a container starts with.
+/// The initial environment of every instance of a container.
 #[derive(Clone, Debug)]
 pub(crate) struct Environment {
     pub(crate) id: ContainerId,
     pub(crate) surroundings: Arc<Surroundings>,
     pub(crate) stdio: Stdio,
-    /// Who is attached to the container.
+    /// The outputs to attached clients.
     pub(crate) outputs: Arc<Outputs>,
     pub(crate) platform: Arc<Platform>,
 }
@@ -102,7 +102,7 @@ pub(crate) enum Stdio {
     /// Outputs to the container's log; the input is at its end, as `stdin: false` has it.
     #[default]
     Log,
-    /// The same, with an input that whoever is attached writes.
+    /// The same, with an input that attached clients write.
     Open(GuestIn),
     /// To and from a client.
     Streams { stdin: GuestIn, stdout: GuestOut, stderr: GuestOut },
@@ -176,7 +176,7 @@ impl Environment {
             tasks.set_max_capacity(HANDLES_MAX);
         }
         if let Some(limit) = account.memory.limit() {
-            // What a guest hands over in one call is copied: naming the same bytes again and again gives it no more than it may have.
+            // The host copies a call's arguments. This limit keeps a guest from multiplying its memory by naming the same bytes repeatedly.
             store.set_hostcall_fuel(store.hostcall_fuel().min(usize::try_from(limit).unwrap_or(usize::MAX)));
         }
         if account.has_tank() {
@@ -195,7 +195,7 @@ impl Environment {
     }
 }
 
-/// Charges the instructions since the last look. Running code keeps its count in a register; what is seen here is as
+/// Charges the instructions since the last look. Running code keeps its count in a register; this reading is only as
 /// exact as the account's interval.
 pub(crate) fn settle_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
     if !context.data().account.has_tank() {
@@ -214,7 +214,7 @@ pub(crate) fn settle_last_fuel(store: &Store<Guest>) {
     let guest = store.data();
     if guest.account.has_tank() {
         let left = store.get_fuel().unwrap_or_default();
-        // That the container may now have none left is for the next instance to find.
+        // If this exhausts the container's fuel, the next instance finds out.
         let _ = guest.account.charge_fuel(guest.fuel.saturating_sub(left));
     }
 }

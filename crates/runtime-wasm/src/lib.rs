@@ -1,20 +1,18 @@
 //! The Wasm runtime: Coracle's `Runtime` port on wasmtime.
 //!
-//! A container is a core module with `_start` (WASI 0.1), a `wasi:cli/run` component (0.2 or 0.3), or one that is served on the
-//! container's ports: `wasi:http/incoming-handler` (0.2) with an instance a request, `wasi:http/handler` (0.3) with instances that are reused. A
-//! component that exports both runs `run` once, to its end, and serves if it succeeded: a service's way to check its
-//! configuration and to fail at its start.
+//! A container is a core module with `_start` (WASI 0.1), a `wasi:cli/run` component (0.2 or 0.3), or an HTTP service. A
+//! `wasi:http/incoming-handler` (0.2) gets an instance a request, and a `wasi:http/handler` (0.3) reuses instances. A component with both
+//! exports runs `run` once and serves if it succeeded. So a service can check its configuration and fail at its start.
 //!
-//! What it must not do: decide anything. Restarts, back-off, pull policy and phases are the agent's. And no guest ever
-//! reaches the operating system's network, a file outside of its pod's folder, or a thread that is not a guest thread.
+//! The runtime decides nothing. Restarts, back-off, pull policy and phases are the agent's. And no guest ever reaches
+//! the operating system's network, a file outside of its pod's folder, or a thread that is not a guest thread.
 //!
 //! - Ends: see `coracle_guest_contract::exit`. WASI has no signals: stopping ends a command at once (143), unless it imports `termination` of
-//!   `coracle:pod/lifecycle` and ends by itself; a service finishes the requests that it is at and exits with 0. Killing is 137.
-//! - Limits: memory by a limiter that ends the guest beyond it (`OOMKilled`); CPU by time slices and a quota; fuel,
-//!   where it is asked for, by a second engine that counts instructions: a total ends the guest (`FuelExhausted`), a rate
-//!   makes it pause.
-//! - Files below the state's folder: `images/` (the store of `coracle-images`), `compiled/` (machine code, by digest and engine; only
-//!   this crate writes there, because it runs the code without a check) and `pods/` (volumes).
+//!   `coracle:pod/lifecycle` and ends by itself. A service finishes its open requests and exits with 0. Killing is 137.
+//! - Limits: a guest beyond its memory limit ends as `OOMKilled`. CPU has time slices and a quota. Fuel uses a second
+//!   engine that counts instructions: a total ends the guest (`FuelExhausted`), and a rate pauses it.
+//! - Files below the state's folder: `images/` (the store of `coracle-images`), `pods/` (volumes) and `compiled/` (machine code, by
+//!   digest and engine). Only this crate writes to `compiled/`, because it runs that code unchecked.
 
 #![warn(missing_docs)]
 

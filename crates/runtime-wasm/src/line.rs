@@ -11,13 +11,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Bytes that are read ahead.
 const AHEAD: usize = 8 << 10;
 
-/// The stream, as hyper wants it. The lock is never waited for: all who have it are one task.
+/// The stream, as hyper wants it. Only one task uses the lock, so it never blocks.
 pub(crate) struct Line(Arc<Mutex<Inner>>);
 
 struct Inner {
     /// `None`: it was given back.
     client: Option<ByteStream>,
-    /// What was read, and what of it was not taken yet.
+    /// The read-ahead buffer, and its unconsumed part.
     bytes: Box<[u8]>,
     from: usize,
     to: usize,
@@ -33,7 +33,7 @@ impl Line {
 
     /// Ends when the connection breaks. A client that only sends no more may still wait for its answer.
     ///
-    /// To be polled whenever its task is, and before who reads: a stream tells only the last one who asked of its news.
+    /// Poll this on every wake-up of its task, before the reader: a stream wakes only its last poller.
     pub(crate) fn broken(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
         let inner = Arc::clone(&self.0);
         std::future::poll_fn(move |cx| {
@@ -47,7 +47,7 @@ impl Line {
         })
     }
 
-    /// The client, and what was read from it and not taken.
+    /// The client's stream, and the unconsumed bytes read from it.
     pub(crate) fn give_back(&self) -> Option<(ByteStream, Vec<u8>)> {
         let mut inner = lock(&self.0);
         let rest = inner.bytes[inner.from..inner.to].to_vec();
@@ -70,7 +70,7 @@ fn lock(inner: &Mutex<Inner>) -> MutexGuard<'_, Inner> {
 }
 
 impl Inner {
-    /// Reads what there is room for.
+    /// Fills the free part of the buffer.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(client) = &mut self.client else { return Poll::Pending };
         let read = ready!(client.as_mut().poll_read(cx, &mut self.bytes[self.to..]))?;

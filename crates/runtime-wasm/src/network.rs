@@ -1,10 +1,10 @@
-//! The virtual network of a runtime's pods: who has which port of which pod, and what becomes of who comes there.
+//! The virtual network of a runtime's pods: the holder of each pod's ports, and the delivery of connections to it.
 //!
 //! A pod has two sides: its own address, and loopback, which only its own containers and port-forwards reach. Nothing here is the
 //! operating system's, so two pods may have the same port.
 //!
-//! Where another runtime made the pod's sandbox, both sides are in a network of its own: ports are taken there as well, and who is not
-//! found here may be there. The host knows the way.
+//! In another runtime's sandbox, both sides belong to that sandbox's network. The runtime takes its ports there too, and asks the host
+//! for a port that no guest holds.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -23,28 +23,28 @@ use crate::sockets::{Arrivals, Mailbox};
 
 /// The most sockets of a pod's guests at one time, streams, datagrams and lookups together.
 const SOCKETS_MAX: usize = 1_024;
-/// The ports that are given to who names none: Linux' own range.
+/// The ephemeral ports, in Linux's range.
 const EPHEMERAL: std::ops::RangeInclusive<u16> = 32_768..=60_999;
-/// Who connects and has no address in the cluster: the node itself, for probes.
+/// The source of a client without a cluster address: the node itself, for probes.
 const NODE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 
 /// Which of a pod's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Side {
-    /// The one that it has in the cluster.
+    /// The pod's address in the cluster.
     Own,
     /// 127.0.0.1 and ::1.
     Loopback,
 }
 
 impl Side {
-    /// The side at which somebody comes in.
+    /// The side at which a client arrives.
     pub(crate) fn of(from: Option<SocketAddr>) -> Self {
         if from.is_some_and(|from| from.ip().is_loopback()) { Self::Loopback } else { Self::Own }
     }
 }
 
-/// What has a port.
+/// The protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Protocol {
     Tcp,
@@ -53,7 +53,7 @@ pub(crate) enum Protocol {
 
 type Place = (Uid, Protocol, u16, Side);
 
-/// Who is at a port.
+/// The holder of a port.
 #[derive(Clone, Debug)]
 pub(crate) enum Holder {
     /// A `wasi:http` service.
@@ -74,14 +74,14 @@ struct Inner {
     pods: BTreeMap<Uid, Arc<PodNetwork>>,
 }
 
-/// What the sockets of a pod have in common.
+/// The state that the sockets of a pod share.
 #[derive(Debug)]
 pub(crate) struct PodNetwork {
     pub(crate) address: IpAddr,
     /// Another runtime made the sandbox.
     pub(crate) is_shared: bool,
     sockets: Arc<Semaphore>,
-    /// Where the next port is looked for that nobody has named.
+    /// The next ephemeral port to try.
     next: AtomicU16,
 }
 
@@ -110,7 +110,7 @@ impl PodNetwork {
         }
     }
 
-    /// The address of a side, in the family of who asks.
+    /// The address of a side, in the family of the calling socket.
     pub(crate) fn address_at(&self, side: Side, is_v6: bool) -> IpAddr {
         match (side, is_v6) {
             (Side::Own, _) => self.address,
@@ -119,7 +119,7 @@ impl PodNetwork {
         }
     }
 
-    /// Who comes, as the guest is told: an address without a port is given one.
+    /// The client's address as the guest sees it: an address without a port is given one.
     pub(crate) fn named(&self, from: Option<SocketAddr>) -> SocketAddr {
         let mut from = from.unwrap_or((NODE, 0).into());
         if from.port() == 0 {
@@ -143,7 +143,7 @@ pub(crate) struct Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // First: who comes meanwhile would be sent back there.
+        // Close the outside port first, or a new client would loop back to it.
         self.outside = None;
         self.network.release(&self.pod, self.protocol, &[self.port], self.sides);
     }
@@ -152,7 +152,7 @@ impl Drop for Claim {
 /// Both sides of a pod.
 pub(crate) const EVERYWHERE: &[Side] = &[Side::Own, Side::Loopback];
 
-/// The sides that an address means to who binds to it; `None`: it is not the pod's.
+/// The sides that binding to an address covers; `None` if the address is not the pod's.
 pub(crate) fn sides(pod: &PodNetwork, address: IpAddr) -> Option<&'static [Side]> {
     if address.is_unspecified() {
         return Some(EVERYWHERE);
@@ -177,13 +177,13 @@ impl Network {
         self.lock().pods.remove(pod);
     }
 
-    /// A pod that is there.
+    /// The network of an existing pod.
     pub(crate) fn pod(&self, pod: &Uid) -> Option<Arc<PodNetwork>> {
         self.lock().pods.get(pod).cloned()
     }
 
-    /// Has a service take all ports or, if one is taken, none; answers which. They are its own until it gives them back and what this
-    /// gives is dropped.
+    /// Gives a service all its ports, or none; the error names the taken port. The service holds them until it releases them and
+    /// drops the returned handles.
     pub(crate) fn serve(
         &self,
         host: &dyn RuntimeHost,
@@ -223,7 +223,7 @@ impl Network {
         opened.inspect_err(told).map(Some)
     }
 
-    /// A service listens no more. Ports that somebody else has taken since stay his.
+    /// Releases a service's ports, except those that another holder has taken since.
     pub(crate) fn unserve(&self, pod: &Uid, service: &Service) {
         let is_its =
             |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::eq(Arc::as_ptr(other), service));
@@ -234,7 +234,7 @@ impl Network {
         drop(gone);
     }
 
-    /// Nobody listens any more, and services end: the runtime goes, and they have it.
+    /// Closes all ports and ends all services, which would otherwise keep the runtime alive.
     pub(crate) fn close(&self) {
         let places = std::mem::take(&mut self.lock().places);
         for holder in places.into_values() {
@@ -245,7 +245,7 @@ impl Network {
     }
 
     fn release(&self, pod: &Uid, protocol: Protocol, ports: &[u16], sides: &[Side]) {
-        // What is dropped here may have claims of its own: not under the lock.
+        // Holders may own claims, so drop them outside the lock.
         let mut gone = Vec::new();
         let mut inner = self.lock();
         for port in ports {
@@ -281,7 +281,7 @@ impl Network {
         Some(Claim { network: Arc::clone(self), pod: pod.clone(), protocol, sides, port, outside })
     }
 
-    /// Connects within a pod: to a guest, or to who else is in its sandbox.
+    /// Connects within a pod: to a guest, or to another container in its sandbox.
     pub(crate) fn connect(
         &self,
         host: &dyn RuntimeHost,
@@ -311,7 +311,7 @@ impl Network {
         let inner = self.lock();
         let network = inner.pods.get(pod);
         let refused = |why: &str| OpenError(format!("dial tcp {}: connect: {why}", at(network, pod, port)));
-        // Under the lock: who listens no more knows of all connections.
+        // Under the lock, so that a closing listener knows all its connections.
         match (inner.places.get(&(pod.clone(), Protocol::Tcp, port, side)), network) {
             (Some(Holder::Service(service)), _) => {
                 let connected = service.connect().ok_or_else(|| refused("too many connections"))?;
@@ -326,7 +326,7 @@ impl Network {
         }
     }
 
-    /// Has a `wasi:http` service take a client as it is; who is no such service opens a stream for it.
+    /// Gives a client's own stream to a `wasi:http` service. For any other holder, the caller gets the stream back.
     pub(crate) fn serve_client(
         &self,
         pod: &Uid,

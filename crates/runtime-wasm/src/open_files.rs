@@ -1,4 +1,4 @@
-//! Open files of this process: guests leave some of them to everybody else, the API's connections first.
+//! Open files of this process: guests leave some of them to the rest of the node, the API's connections first.
 
 /// The most that is kept back.
 #[cfg(unix)]
@@ -6,7 +6,7 @@ const KEPT_MAX: u64 = 1_024;
 
 /// Whether only those files are left that are kept back.
 ///
-/// A new file has the lowest free number: who takes none behind a bound leaves what is behind it to others.
+/// A new file gets the lowest free descriptor. So guests that stop at a bound leave the higher descriptors to the node.
 #[cfg(unix)]
 pub(crate) fn are_scarce() -> bool {
     use std::os::fd::AsRawFd as _;

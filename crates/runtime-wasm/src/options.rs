@@ -1,4 +1,4 @@
-//! What an embedder chooses about the runtime.
+//! The embedder's options for the runtime.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,9 +16,9 @@ pub enum Placement {
     /// On the tokio runtime that [`WasmRuntime::new`](crate::WasmRuntime::new) is called in, by its clock, paused or not. It must be a
     /// current_thread runtime.
     ///
-    /// Guests have turns of 100,000 instructions, which take ten milliseconds of that clock: a guest that spins takes time like any
-    /// other, and a paused clock goes on only when every guest waits. What they draw comes from the seed; an instance that draws more
-    /// than 64 KiB gets the same again.
+    /// Guests have turns of 100,000 instructions, which take ten milliseconds of that clock. A guest that spins takes time like any
+    /// other, and a paused clock goes on only when every guest waits. Their randomness comes from the seed; an instance that draws
+    /// more than 64 KiB gets the same again.
     Inline {
         /// The wall time when the runtime is made.
         wall: Timestamp,
@@ -38,15 +38,15 @@ pub struct WasmOptions {
     pub placement: Placement,
     /// Threads that services may keep busy, 1 or more, and as many for other guests. The default is one a core.
     pub guest_threads: usize,
-    /// The most instances at one time (a command is one, and so is each request in flight of a service),
-    /// from 1 to 10,000; one service may have half of them. Each reserves 4 GiB of address space, of which only what is touched is memory.
+    /// The most concurrent instances, from 1 to 10,000. A command is one, and so is each open request of a service. One service may have
+    /// half. Each reserves 4 GiB of address space, and only touched pages take memory.
     pub max_instances: u32,
     /// The most images that are compiled at one time, 1 or more.
     pub compile_concurrency: usize,
     /// The most linear memory of all guests together, in bytes.
     pub memory_total: u64,
-    /// How registries are reached; `None`: nothing is fetched, and images are imported or built in. Nothing is fetched inline either: what
-    /// comes from outside takes time that a paused clock knows nothing of.
+    /// How registries are reached; `None`: nothing is fetched, and images are imported or built in. Nothing is fetched inline either: a
+    /// real transfer takes time that a paused clock knows nothing of.
     pub registries: Option<Registries>,
     /// Images that come with the program. The store's own images go before them.
     pub builtin_images: Option<BuiltinImages>,

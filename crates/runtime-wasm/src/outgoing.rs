@@ -18,7 +18,7 @@ use crate::pipe::Inside;
 /// How long each part of a request may take where the guest sets no limit: wasmtime's own default.
 const TIMEOUT: Duration = Duration::from_mins(10);
 
-/// What carries out a guest's requests.
+/// Sends a guest's outgoing requests.
 #[derive(Clone)]
 pub(crate) struct Outgoing {
     host: Arc<dyn RuntimeHost>,
@@ -41,7 +41,7 @@ type Worker = Box<dyn Future<Output = Result<(), Error>> + Send>;
 type Sent = Result<(Response<WasiBody>, Worker), Error>;
 
 impl WasiHttpHooks for Outgoing {
-    /// Inside a cluster plain HTTP is what a name without a scheme means.
+    /// Inside a cluster, a URL without a scheme means plain HTTP.
     fn default_scheme(&mut self) -> Option<Scheme> {
         Some(Scheme::HTTP)
     }
@@ -83,7 +83,7 @@ impl Outgoing {
     }
 }
 
-/// The path and query alone: the rest of the address is in the `host` header and in whom the connection goes to.
+/// The path and query alone: the rest of the address is in the `host` header and in the connection's destination.
 fn origin_form(uri: &Uri) -> Uri {
     uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/")).into()
 }

@@ -1,4 +1,4 @@
-//! Permits of instances: a node has so many, and one service at most half of them, so that requests that never end leave room for others.
+//! Bounds a node's instances. One service gets at most half of the permits, so endless requests leave room for other services.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ impl Permits {
         Self { free: Arc::new(Semaphore::new(at_most)), at_most: AtomicUsize::new(at_most) }
     }
 
-    /// From now on there are at most so many; more than before there never are.
+    /// Lowers the number of permits. It never rises.
     pub(crate) fn lower_to(&self, at_most: usize) {
         let before = self.at_most.fetch_min(at_most, Ordering::Relaxed);
         if before > at_most {
@@ -34,7 +34,7 @@ impl Permits {
         Arc::clone(&self.free).acquire_owned().await.ok()
     }
 
-    /// What one service may have of them.
+    /// One service's share of the permits.
     fn share(&self) -> usize {
         self.at_most.load(Ordering::Relaxed).div_ceil(2)
     }
@@ -43,9 +43,9 @@ impl Permits {
 /// The permits that a service may take.
 #[derive(Debug)]
 pub(crate) struct Instances {
-    /// Those of this service alone.
+    /// The permits of this service alone.
     own: Permits,
-    /// The node's, which everybody takes.
+    /// The node's permits, which all guests share.
     node: Arc<Permits>,
 }
 
@@ -72,7 +72,7 @@ impl Instances {
         Some(Permit { _own: self.own().acquire().await?, _node: self.node.acquire().await? })
     }
 
-    /// The service's own, no more than its share of what the node has now.
+    /// The service's own, no more than its share of the node's current permits.
     fn own(&self) -> &Permits {
         self.own.lower_to(self.node.share());
         &self.own

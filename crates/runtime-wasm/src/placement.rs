@@ -9,12 +9,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use wasmtime_wasi::{Deterministic, HostMonotonicClock, HostWallClock, WasiCtxBuilder};
 
-/// Tasks after which those that are over are looked for the first time.
+/// The number of tasks at which the spawner first drops finished ones.
 const TASKS_KEPT: usize = 256;
 /// Bytes that one instance draws before they begin again.
 const DRAWN_BYTES: usize = 64 << 10;
 
-/// Spawns tasks on a runtime. On somebody else's they are remembered, because they have to end before it does.
+/// Spawns tasks on a runtime. On the caller's runtime they are remembered, because they have to end before it does.
 #[derive(Clone, Debug)]
 pub(crate) struct Spawner {
     handle: Handle,
@@ -59,7 +59,7 @@ impl Spawner {
         self.handle.spawn_blocking(work);
     }
 
-    /// Ends what was spawned beside others.
+    /// Ends the tasks spawned on the caller's runtime.
     pub(crate) fn end(&self) {
         let Some(spawned) = &self.spawned else { return };
         for task in spawned.lock().unwrap_or_else(PoisonError::into_inner).tasks.drain(..) {

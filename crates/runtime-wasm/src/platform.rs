@@ -1,7 +1,7 @@
-//! Interfaces beyond WASI's core that components may import: configuration, a key-value store, logging, and what a pod is to its program.
+//! Interfaces beyond WASI's core that components may import: configuration, a key-value store, logging, and the pod's lifecycle.
 //!
-//! Each is linked by hand: they are small, and wasmtime compares their types with a component's when it is linked. What is here holds
-//! no rule of a pod's life: what a guest says of itself is an event for the agent.
+//! Each is linked by hand: they are small, and wasmtime compares their types with a component's when it is linked. This module has no
+//! lifecycle rules: a guest's report becomes an event for the agent.
 
 mod config;
 mod key_value;
@@ -23,13 +23,13 @@ use crate::stdio::{Log, Outputs};
 
 pub(crate) use lifecycle::{INTERFACE as LIFECYCLE, TERMINATION};
 
-/// What the instances of a container share of these interfaces.
+/// The state of these interfaces that a container's instances share.
 pub(crate) struct Platform {
     pub(crate) container: ContainerId,
     pub(crate) host: Arc<dyn RuntimeHost>,
-    /// The container's log, whatever an instance's own streams are.
+    /// The container's log, even if an instance has other streams.
     pub(crate) log: Log,
-    /// What was asked of the container.
+    /// The request to end the container.
     pub(crate) ending: watch::Sender<Ending>,
     pod: Pod,
     readiness: lifecycle::Readiness,
@@ -44,7 +44,7 @@ impl fmt::Debug for Platform {
     }
 }
 
-/// What a pod may know of itself.
+/// The metadata that a pod's guests may read.
 #[derive(Clone, Debug, Default)]
 struct Pod {
     name: String,
@@ -115,7 +115,7 @@ pub(crate) fn link(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     lifecycle::link(linker)
 }
 
-/// The same for what only an engine for several calls at once has.
+/// Links the interfaces that need the concurrent engine.
 pub(crate) fn link_concurrent(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     lifecycle::link_concurrent(linker)
 }

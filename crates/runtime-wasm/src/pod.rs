@@ -208,7 +208,7 @@ impl PodWorker {
     }
 }
 
-/// What a pod has on the disk.
+/// A pod's disk usage.
 pub(crate) fn storage(pods_dir: &Path, pod: &Uid) -> StorageUse {
     volume::one_component(pod.as_str()).map(|name| PodDir(pods_dir.join(name)).used()).unwrap_or_default()
 }

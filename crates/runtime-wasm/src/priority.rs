@@ -1,5 +1,5 @@
-//! How the kernel schedules the guests' threads. Services come before other guests that wait for something, these before the rest of the node, and
-//! guests that spin after everybody else: the kernel then runs who answers as soon as there is something to do.
+//! How the kernel schedules the guests' threads. Services come first, then other waiting guests, then the rest of the node, and spinning guests
+//! last. So the kernel runs a service as soon as a request arrives.
 //!
 //! A thread has its priority from its start: lowering one takes no privilege, raising it again would.
 
@@ -9,10 +9,10 @@ use std::time::Duration;
 #[cfg(target_os = "linux")]
 pub(crate) use self::linux::{for_answering, for_spinning};
 
-/// The time slice of a thread that runs services. Linux keeps it for a thread from 6.12 on (its documentation of EEVDF): one that wakes takes the
-/// processor from who has a longer one. An answer takes up to 200 us: with a shorter slice than that it would be interrupted itself.
+/// The time slice of a thread that runs services. Linux keeps it for a thread from 6.12 on (see EEVDF). A waking thread preempts one with a
+/// longer slice. An answer takes up to 200 us: with a shorter slice than that it would be interrupted itself.
 pub(crate) const SERVICES: Duration = Duration::from_micros(300);
-/// That of one that runs other guests, which wait for something as a rule. The usual one is longer still.
+/// The time slice of a thread that runs other guests, which mostly wait. The usual one is longer still.
 pub(crate) const OTHERS: Duration = Duration::from_micros(600);
 
 /// Elsewhere niceness belongs to the whole process: guests run at its own.
@@ -26,8 +26,7 @@ const SPINNING: RangeInclusive<i32> = 5..=19;
 /// How much more of the processor a thread has than one that is a step nicer (the kernel's sched-nice-design.rst).
 const STEP: f64 = 1.25;
 
-/// The thousandths of a core that count where a container asks for so many: whoever asks for less, or for nothing, has as much as who asks for the
-/// least that the range above can tell.
+/// The effective weight of a CPU request, in thousandths of a core. A small or absent request gets the least weight of the range above.
 pub(crate) fn weight(cpu_weight: u64) -> u64 {
     let least = 1_000.0 / STEP.powi(SPINNING.end() - SPINNING.start());
     cpu_weight.max(least.round() as u64)
@@ -49,7 +48,7 @@ mod linux {
 
     use super::SPINNING;
 
-    /// 0 is what the kernel has for those that ask for none.
+    /// Zero selects the kernel's default slice.
     const USUAL: Duration = Duration::ZERO;
 
     /// Gives this thread, which begins, a niceness beside the one that it was started with, and a time slice.

@@ -10,7 +10,7 @@ use coracle_node::runtime::{Connecting, Destination, ProbeAction, ProbeResult, S
 use crate::session;
 use crate::shared::Shared;
 
-/// Whom to probe.
+/// The target of a probe.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) pod: Uid,

@@ -23,11 +23,11 @@ const KEPT_MAX: usize = 64;
 /// A compiled image.
 pub(crate) struct Program {
     pub(crate) flavor: Arc<Flavor>,
-    /// The program joined with what it imports; or which import is missing.
+    /// The program linked with its imports, or the missing import.
     pub(crate) linked: Result<Linked, String>,
     /// Whether it asks to be told of its termination: then it ends by itself.
     pub(crate) hears_termination: bool,
-    /// Whether it asks what its pod is.
+    /// Whether the program imports its pod's metadata.
     pub(crate) asks_for_pod: bool,
 }
 
@@ -61,7 +61,7 @@ pub(crate) enum Command {
     Wasi3(wasmtime_wasi::p3::bindings::CommandPre<Guest>),
 }
 
-/// What answers HTTP requests: `wasi:http/incoming-handler` of 0.2, or `wasi:http/handler` of 0.3.
+/// The HTTP handler: `wasi:http/incoming-handler` of 0.2, or `wasi:http/handler` of 0.3.
 #[derive(Clone)]
 pub(crate) enum Handler {
     Wasi2(wasmtime_wasi_http::p2::bindings::ProxyPre<Guest>),
@@ -71,7 +71,7 @@ pub(crate) enum Handler {
 /// Compiles, and remembers.
 #[derive(Debug)]
 pub(crate) struct Compiler {
-    /// Where compiled code is kept. Only this process writes there: what is read back is run.
+    /// Where compiled code is kept. Only this process writes there, because it runs that code.
     dir: Option<PathBuf>,
     engines: Arc<Engines>,
     permits: Semaphore,
@@ -95,7 +95,7 @@ impl Compiler {
         Self { dir, engines, permits: Semaphore::new(concurrency.max(1)), kept: Mutex::default() }
     }
 
-    /// The program of an image's contents, compiled if it has to be. The error says what is wrong with the image.
+    /// The program of an image's contents, compiled if it has to be. The error names the image's defect.
     pub(crate) async fn program(
         self: &Arc<Self>,
         images: &Arc<ImageStore>,
@@ -145,8 +145,8 @@ impl Compiler {
     fn module(&self, flavor: &Flavor, digest: &str, bytes: &[u8]) -> Result<Module, String> {
         if let Some(path) = self.cached(flavor, digest) {
             #[expect(unsafe_code, reason = "compiled code is only fast to load if it is not compiled again")]
-            // SAFETY: the file lies in a folder that only this user may enter and only `keep` writes to, whole or not
-            // at all, with code that this wasmtime compiled; wasmtime checks its own version and settings in it.
+            // SAFETY: the file lies in a folder that only this user may enter and only `keep` writes to. It writes
+            // whole files, with code that this wasmtime compiled; wasmtime checks its own version and settings in it.
             match unsafe { Module::deserialize_file(&flavor.engine, &path) } {
                 Ok(module) => return Ok(module),
                 Err(error) => tracing::warn!(path = %path.display(), %error, "compiling again"),
@@ -196,7 +196,7 @@ impl Compiler {
         compiled_size(self.dir.as_deref(), digest)
     }
 
-    /// What an image is; `None`: there is none of this name.
+    /// The details of an image; `None`: there is none of this name.
     pub(crate) fn inspect(
         &self,
         images: &ImageStore,
@@ -236,7 +236,7 @@ fn link_module(flavor: &Flavor, module: &Module) -> Result<Result<Linked, String
     Ok(linked.map_err(|error| format!("{error:#}")))
 }
 
-/// Whether a component imports this function of an interface whose name starts so; toolchains leave out what a program does not use.
+/// Whether a component imports this function of an interface whose name starts so; toolchains leave out unused imports.
 fn imports_function(engine: &Engine, component: &Component, interface: &str, function: &str) -> bool {
     component.component_type().imports(engine).any(|(name, import)| match import.ty {
         ComponentItem::ComponentInstance(instance) if name.starts_with(interface) => {
@@ -281,7 +281,7 @@ enum Version {
     Wasi3,
 }
 
-/// The newer of what is there.
+/// The newest version present.
 fn version(has_2: bool, has_3: bool) -> Option<Version> {
     if has_3 { Some(Version::Wasi3) } else { has_2.then_some(Version::Wasi2) }
 }

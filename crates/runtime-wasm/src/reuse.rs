@@ -1,8 +1,8 @@
 //! Instances of a `wasi:http` 0.3 service: each answers many requests, several at one time, and goes when it has nothing to do.
 //!
-//! Requests wait in one queue for the next instance that is free: one with nothing to do, or whose guest waits for something. Where
-//! none is free another is made, and where one that was free is at work again when its time slice ends. One whose client goes away
-//! unanswered takes no more: what the guest still does for it cannot be stopped alone.
+//! Requests wait in one queue for a free instance, which is idle or waiting. The pool adds an instance if none is free, or if a
+//! free one is busy again at the end of its slice. An instance whose client leaves unanswered takes no more requests, because the
+//! runtime cannot cancel that work alone.
 //!
 //! Requests of one instance take turns only where the guest lets them: one that computes for long holds up those that its instance has taken.
 
@@ -35,17 +35,17 @@ use crate::guest::{Guest, settle_fuel, settle_last_fuel};
 use crate::slices;
 use crate::wakes::Notes;
 
-/// Requests that an instance answers in its life: what `wasmtime serve` has.
+/// Requests that an instance answers in its life, as in `wasmtime serve`.
 const REQUESTS_MAX: usize = 128;
-/// Requests that it is at at one time: the same.
+/// The concurrent requests of an instance, as in `wasmtime serve`.
 const AT_ONCE_MAX: usize = 16;
 /// How long one stays that has nothing to do: the same.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Time slices that an instance uses up before those who were left to it while it waited are somebody else's. Where the machine is busy, a
-/// thread that comes late uses up one or two.
+/// The time slices that an instance may use up before its queued requests go to another instance. Where the machine is busy, a thread that
+/// comes late uses up one or two.
 const USED_UP_MAX: u32 = 5;
 
-/// Turns for which an instance counts as one with several requests after it last had more than one: between two of them there may be one, or none.
+/// Turns for which an instance counts as one with several requests after it last had more than one. Between two of them there may be one, or none.
 const CROWDED_TURNS: u32 = 16;
 
 /// The instances of a service, and the requests that none of them has taken yet. These are bounded by the service's connections.
@@ -65,44 +65,44 @@ impl fmt::Debug for Waiting {
     }
 }
 
-/// An instance, as those see it who have requests for it.
+/// The pool's handle to an instance.
 #[derive(Debug, Default)]
 pub(crate) struct Worker {
     seats: Mutex<Seats>,
     /// The guest was seen to wait since it took its last request.
     waits: AtomicBool,
-    /// Nobody waits for what it still does.
+    /// Signals that no client waits for the instance's work.
     abandoned: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Seats {
-    /// Requests that it is at.
+    /// The open requests.
     taken: usize,
     /// Requests in its life.
     given: usize,
     /// It takes no more.
     closed: bool,
-    /// Somebody went away unanswered.
+    /// A client left unanswered.
     left: bool,
     waker: Option<Waker>,
 }
 
-/// A request, who waits for its answer, and who took it.
+/// A request, with the channel for its answer and the instance that took it.
 pub(crate) struct Job {
     request: Request<Asked>,
     answer: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
     place: Arc<Place>,
 }
 
-/// What an instance does next.
+/// An instance's next action.
 #[expect(clippy::large_enum_variant, reason = "it is taken apart at once")]
 enum Next {
     /// It begins with a request.
     Take(Job),
-    /// It goes on with what it is at.
+    /// The instance continues its current work.
     GoOn,
-    /// It goes on, and there should be another.
+    /// The instance continues, and the pool needs another.
     CallAnother,
 }
 
@@ -115,7 +115,7 @@ enum At {
     #[default]
     Queue,
     Instance(Arc<Worker>),
-    /// Nobody wants its answer any more, or it was taken.
+    /// The request was cancelled or taken.
     Nowhere,
 }
 
@@ -163,7 +163,7 @@ impl Worker {
         }
     }
 
-    /// Takes no more requests; false while it is at some.
+    /// Takes no more requests; false while some are open.
     fn close_if_idle(&self) -> bool {
         let mut seats = self.seats();
         seats.closed |= seats.taken == 0;
@@ -174,7 +174,7 @@ impl Worker {
         self.seats().closed
     }
 
-    /// Ends when nobody waits any more for what it does.
+    /// Completes when no client waits for the instance's work.
     pub(crate) async fn abandoned(&self) {
         self.abandoned.notified().await;
     }
@@ -199,7 +199,7 @@ impl Seats {
 }
 
 impl Waiting {
-    /// Tells an instance that there are requests; true where there are, and there is none to tell.
+    /// Wakes an instance for the waiting requests. True if requests wait and no instance is free.
     fn call(&self) -> bool {
         if self.requests.is_empty() {
             return false;
@@ -243,7 +243,7 @@ impl Pool {
         self.lock().call()
     }
 
-    /// What an instance does next, which could take a request or not.
+    /// An instance's next action, given whether it may take a request.
     fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
         let mut waiting = self.lock();
         waiting.forget(worker);
@@ -276,7 +276,7 @@ impl Pool {
         waiting.call()
     }
 
-    /// There is no instance to be had: nobody who waits for one is answered.
+    /// Fails all waiting requests, because no instance can start.
     pub(crate) fn refuse(&self) {
         let refused = std::mem::take(&mut self.lock().requests);
         drop(refused);
@@ -284,11 +284,11 @@ impl Pool {
 }
 
 impl Seat {
-    /// What the instance answers; `None`: it ended without an answer.
+    /// The instance's response; `None`: it ended without an answer.
     pub(crate) async fn answer(mut self, is_head: bool) -> Option<Result<Response<WasiBody>, ErrorCode>> {
         match (&mut self.answer).await {
             Ok(Ok(response)) => {
-                // A body that nobody reads is none.
+                // The server reads no body of such a response.
                 self.finished = is_head || response.body().is_end_stream();
                 Some(Ok(response.map(|body| Taken { body, seat: self }.boxed_unsync())))
             }
@@ -337,7 +337,7 @@ pub(crate) struct Seen<F, B> {
     notes: Notes,
     /// Slices that it used up since it last waited.
     used_up: u32,
-    /// Those that ended since then, however they did.
+    /// The number of those that ended since then, however they did.
     ended: u32,
     /// Turns for which it still counts as one with several requests.
     crowded: u32,
@@ -348,7 +348,7 @@ impl<F, B: Busy> Seen<F, B> {
         Self { guest: Box::pin(guest), worker, service, notes: Notes::default(), used_up: 0, ended: 0, crowded: 0 }
     }
 
-    /// It waited and is at work now: whoever was left to it is somebody else's.
+    /// Passes the queued requests to other instances, because this one has become busy.
     fn give_up_requests(&self) {
         if self.worker.waits.swap(false, Ordering::AcqRel) && self.service.pool().lose(&self.worker) {
             self.service.more();
@@ -359,11 +359,11 @@ impl<F, B: Busy> Seen<F, B> {
 impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
     type Output = F::Output;
 
-    /// A guest that wakes itself has more to do: it goes on until its time slice ends, so that what it says at once is there at once. One
-    /// that does not waits for something: it is polled once more, so that it can take another request.
+    /// A guest that wakes itself has more work. It continues until its slice ends, so its output leaves together. One that does not waits
+    /// for something: it is polled once more, so that it can take another request.
     ///
-    /// Requests that it finds together cost less each. So one with several has another turn after the other tasks of its thread, which read requests,
-    /// and other threads look for work meanwhile. For a single request that would only take the processor from who answers it.
+    /// Batched requests cost less each. So an instance with several requests yields to its thread's other tasks, which read requests. Other threads
+    /// look for work meanwhile. For a single request, that would only take the CPU from the answering thread.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let is_crowded = self.service.pool().is_crowded(&self.worker);
         self.crowded = if is_crowded { CROWDED_TURNS } else { self.crowded.saturating_sub(1) };
@@ -430,7 +430,7 @@ impl Busy for Arc<Counted> {
     }
 }
 
-/// An instance at work. When it ends, however it does, what it was called for is left to others.
+/// An instance at work. However it ends, its queued requests go to other instances.
 pub(crate) struct AtWork<B: Busy> {
     pub(crate) worker: Arc<Worker>,
     pub(crate) service: B,
@@ -473,7 +473,7 @@ async fn answer_all(
 ) -> wasmtime::Result<()> {
     let function = *service.wasi_http_handler().func_handle().func();
     let mut under_way = FuturesUnordered::new();
-    // One timer for its whole life, looked at when it rings.
+    // One timer serves the instance's whole life, and is checked when it fires.
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
     poll_fn(|cx| {
@@ -505,7 +505,7 @@ async fn answer_all(
                 if worker.close_if_idle() {
                     return Poll::Ready(Ok(()));
                 }
-                // Somebody still reads an answer, and wakes it at its end where it takes no more.
+                // A client still reads a response. Its end wakes an instance that takes no more requests.
                 idle_since = None;
                 if worker.is_closed() {
                     return Poll::Pending;
@@ -547,7 +547,7 @@ mod tests {
         Request::new(Asked::default())
     }
 
-    /// What a worker that may take a request does.
+    /// The job that a free worker takes.
     fn takes(pool: &Pool, worker: &Arc<Worker>) -> Option<Job> {
         match pool.next(worker, true) {
             Next::Take(job) => Some(job),
@@ -564,7 +564,7 @@ mod tests {
         // Now it waits for more.
         let (_second, short) = pool.ask(request());
         assert!(!short);
-        // It may be busy after all, and then somebody else is wanted.
+        // It may be busy after all, and then the pool needs another.
         assert!(matches!(pool.next(&worker, false), Next::CallAnother));
         let other = Arc::<Worker>::default();
         assert!(takes(&pool, &other).is_some() && !pool.is_short());

@@ -47,7 +47,7 @@ const MAX_INSTANCES: u32 = 10_000;
 pub struct WasmRuntime {
     shared: Arc<Shared>,
     pods: Pods,
-    /// Its own, for what is no guest, for services, and for other guests. `None`: it runs inline.
+    /// The runtime's own thread pools: for IO, for services, and for other guests. `None`: it runs inline.
     threads: Option<[tokio::runtime::Runtime; 3]>,
     /// The folder of a state that is not kept: it goes here, not with the last task that still looks at it.
     temporary: Option<tempfile::TempDir>,
@@ -112,14 +112,14 @@ impl WasmRuntime {
             pods_dir,
             running: Mutex::default(),
         });
-        // The first container finds the engine ready; what is wrong with it is told to every container.
+        // The first container finds the engine ready; every container reports an engine's failure.
         io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
         Ok(Arc::new(Self { shared, pods: Pods::default(), threads, temporary }))
     }
 
     /// Takes an image into the store: a module or a component, binary or text. It may be used at once.
     ///
-    /// Waits for the disk. Fails on an invalid name, on what is not WebAssembly, and beyond
+    /// Waits for the disk. Fails on an invalid name, on bytes that are not WebAssembly, and beyond
     /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
         self.shared.images.import(name, bytes)
@@ -135,7 +135,7 @@ impl WasmRuntime {
         self.shared.images.list()
     }
 
-    /// What an image is, fetched and built-in ones included; `None`: there is none of this name.
+    /// The details of an image, fetched and built-in ones included; `None`: there is none of this name.
     pub fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
         self.shared.compiler.inspect(&self.shared.images, name)
     }
@@ -197,7 +197,7 @@ fn callers_runtime() -> Result<Handle, Error> {
     handle.filter(|handle| handle.runtime_flavor() == RuntimeFlavor::CurrentThread).ok_or(Error::NotInline)
 }
 
-/// The folder for files while they are fetched: on the same file system as the images. What a process left there that died is nobody's.
+/// The folder for files while they are fetched: on the same file system as the images. Leftovers of a dead process are garbage.
 fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
     let dir = state.join("fetching");
     files::remove_dir(&dir).map_err(Error::io("empty", &dir))?;
@@ -216,7 +216,7 @@ fn state(dir: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), E
     Ok((made.path().to_owned(), Some(made)))
 }
 
-/// The threads for what is no guest, for services, and for other guests: whoever asks a service does not wait for the turns of these.
+/// Separate thread pools for IO, services and other guests, so that a service's clients do not wait for other guests.
 fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]> {
     let io = Builder::new_multi_thread()
         .worker_threads(IO_THREADS)
@@ -227,7 +227,7 @@ fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]
     let guests = |name: &str, slice| {
         Builder::new_multi_thread()
             .worker_threads(guest_threads.max(1))
-            // A component with files has its own. Modules have others wait for theirs, as those of WASI 0.3 have to read and write.
+            // A component with files has its own thread. Modules use blocking threads, as do the reads and writes of WASI 0.3.
             .max_blocking_threads(WITH_FILES_MAX + BLOCKING_THREADS_MAX)
             .thread_name(name)
             .on_thread_start(move || priority::for_answering(slice))
@@ -322,7 +322,7 @@ impl Runtime for WasmRuntime {
     fn session(&self, spec: SessionSpec) -> Opening {
         let shared = Arc::clone(&self.shared);
         let io = self.shared.io.clone();
-        // Opening spawns tasks, which belong to this runtime whoever asks.
+        // Opening spawns tasks, which belong to this runtime regardless of the caller.
         Box::pin(async move {
             let opened = io.spawn(async move { session::open(&shared, &spec) }).await;
             opened.unwrap_or_else(|error| Err(OpenError(format!("the runtime failed: {error}"))))

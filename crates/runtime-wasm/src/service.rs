@@ -1,5 +1,5 @@
-//! `wasi:http` services: connections to the container's ports are served over HTTP/1.1, each request by an instance of
-//! its own (0.2) or by one that answers others, too (0.3, `reuse.rs`).
+//! Serves `wasi:http` components over HTTP/1.1 on the container's ports. Each request gets a new instance (0.2) or a
+//! reused one (0.3, `reuse.rs`).
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -42,14 +42,14 @@ const DEFAULT_PORT: u16 = 8080;
 /// The most connections of one service at one time; each holds two buffers of 64 KiB at most.
 const CONNECTIONS_MAX: u32 = 1_024;
 
-/// How long a client may take for the head of a request, and a connection may be idle before it: what others have.
+/// The longest wait for a request head, including idle time. Other servers use the same value.
 const HEAD_MAX: Duration = Duration::from_secs(75);
 
 /// How a service treats its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Serving,
-    /// Each connection ends after the request that it is at.
+    /// Each connection ends after its current request.
     Draining,
     /// Everything ends now.
     Closed,
@@ -63,7 +63,7 @@ pub(crate) struct Service {
     /// The instances of a handler that are reused.
     pool: Pool,
     instances: Instances,
-    /// Somebody waits for one more of them.
+    /// A task is waiting for the permit of another instance.
     waits_for_permit: AtomicBool,
     phase: watch::Sender<Phase>,
     connections: Arc<Semaphore>,
@@ -110,7 +110,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>, hand
     served.0.serve_to_the_end().await
 }
 
-/// A service that has ports. However it ends, it gives them back: who has a port is kept by the network, and keeps it.
+/// A guard that releases a service's ports. The network and the service would otherwise keep each other alive.
 struct Served(Arc<Service>);
 
 impl Drop for Served {
@@ -149,7 +149,7 @@ impl Service {
             let (client, rest) = line.give_back()?;
             Some(Unserved { client, sent: [&begun[..], &rest].concat() })
         });
-        // Whoever waits no more takes the connection with it.
+        // Dropping this future ends the connection.
         let guard = AbortOnDrop(Some(task.abort_handle()));
         Ok(Box::pin(async move {
             let ended = task.await;
@@ -180,7 +180,7 @@ impl Service {
     }
 
     fn unserve(&self) {
-        // First: who comes meanwhile would be sent back there.
+        // Close the outside ports first, or a new client would loop back to them.
         self.outside().clear();
         self.shared.network.unserve(&self.container.id().pod, self);
     }
@@ -204,7 +204,7 @@ impl Service {
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// Serves one connection. Its stream comes back, with what was read of it, where the service ended before it began with that.
+    /// Serves one connection. Returns the stream and its buffered bytes if the service ended before it began that request.
     async fn connection<S>(
         self: Arc<Self>,
         stream: S,
@@ -217,13 +217,13 @@ impl Service {
         let service = service_fn(|request: Request<Incoming>| {
             let (service, exchange) = (Arc::clone(&self), exchanges.begin(&request));
             let request = request.map(|body| exchanges.request(body));
-            // Boxed, because only what can be moved gives its stream back.
+            // Boxed, because only an `Unpin` connection gives its stream back.
             Box::pin(async move { Ok::<_, Infallible>(exchange.response(service.respond(request).await)) })
         });
         let mut builder = http1::Builder::new();
         builder.half_close(true).timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
-        // The end of what a client sends may be only half of it; nobody tells hyper of the other half.
+        // A client's end of file may be a half-close, and hyper never learns of the full close.
         let is_over = tokio::select! {
             biased;
             () = &mut left => return None,
@@ -343,7 +343,7 @@ impl Service {
         }
     }
 
-    /// Runs an instance, and notes how it failed itself: whoever waits for it may leave at once.
+    /// Runs an instance and records its failure here, because the waiting client may leave at once.
     async fn noting(self: Arc<Self>, guest: impl Future<Output = wasmtime::Result<()>>, _permit: Permit) {
         if let Err(error) = guest.await {
             self.broken(&error);
@@ -427,7 +427,7 @@ async fn handle(
     result
 }
 
-/// Puts the host that a request names into its address, where handlers of 0.3 look for it; false where it is none.
+/// Puts the host that a request names into its address, where handlers of 0.3 look for it; false for an invalid host.
 fn name_host(request: &mut Request<Asked>) -> bool {
     let mut parts = request.uri().clone().into_parts();
     parts.scheme.get_or_insert(http::uri::Scheme::HTTP);

@@ -1,5 +1,5 @@
-//! Sessions in containers: another instance of a container's program with other arguments, one of the runtime's own tools, or what the container itself
-//! writes.
+//! Sessions in containers: another instance of a container's program with other arguments, one of the runtime's own tools, or the container's own
+//! output.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const TOOL_BUFFER: usize = 64 << 10;
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
 /// Programs that people look for first in a container, and that no Wasm container has.
 const SHELLS: [&str; 7] = ["sh", "bash", "ash", "dash", "zsh", "busybox", "cmd"];
-/// What a shell ends with that does not find a program.
+/// A shell's exit code for a missing program.
 const NOT_FOUND: i32 = 127;
 
 /// Opens a session; it spawns tasks.
@@ -55,7 +55,7 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
     }
 }
 
-/// Whether a command asks for a shell, and the container's own program is none.
+/// Whether a command asks for a shell, and the container's own program is not a shell.
 fn has_no(command: &[String], container: &Container) -> bool {
     let base = |program: &str| program.rsplit('/').next().unwrap_or_default().to_owned();
     let asked = command.first().map(|program| base(program)).unwrap_or_default();
@@ -63,7 +63,7 @@ fn has_no(command: &[String], container: &Container) -> bool {
     SHELLS.contains(&asked.as_str()) && asked != own
 }
 
-/// A session that has said one thing and is over.
+/// A finished session with one message.
 fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
     let said = |wanted: bool, text: &str| {
         wanted.then(|| {
@@ -88,14 +88,14 @@ fn resize(spec: &SessionSpec) -> Option<Resize> {
     spec.tty.then(|| Box::new(|_| {}) as _)
 }
 
-/// A queue that nobody reads.
+/// A queue without a reader.
 fn closed() -> Flow {
     let flow = Flow::default();
     drop(FromGuest(flow.clone()));
     flow
 }
 
-/// A task that ends when nobody waits for it any more.
+/// A task that ends when its handle is dropped.
 struct Owned<T>(JoinHandle<T>);
 
 impl<T> Drop for Owned<T> {
@@ -231,7 +231,7 @@ fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
         Some(Input { flow, writers: Writers::First }) => Box::pin(ToGuest(flow.clone())) as ByteWriter,
         Some(Input { flow, writers: Writers::All }) => Box::pin(Attached(flow.clone())),
         Some(Input { writers: Writers::Typing(terminal), .. }) => Box::pin(Keyboard::of(terminal)),
-        // Its program was given an input that nobody writes.
+        // Its program was given an input without a writer.
         Some(Input { writers: Writers::Nobody, .. }) | None => Box::pin(ToGuest(closed())),
     });
     Session {
@@ -251,7 +251,7 @@ pub(crate) async fn probe(shared: Arc<Shared>, spec: SessionSpec, timeout: Durat
     let ran = async {
         let Session { stdin, stdout, stderr, exit, .. } = open(&shared, &spec)?;
         drop(stdin);
-        // Both outputs count, and what is too much of them is read all the same, so that the command can end.
+        // Both outputs count, and excess output is read all the same, so that the command can end.
         let (out, err, code) = tokio::join!(read(stdout), read(stderr), exit);
         Ok::<_, OpenError>((out + &err, code?))
     };

@@ -1,4 +1,4 @@
-//! What all pods of a runtime share.
+//! The state that all pods of a runtime share.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     pub(crate) network: Arc<Network>,
     /// The folder of the pods' folders.
     pub(crate) pods_dir: PathBuf,
-    /// The running containers, for what they use and for sessions.
+    /// The running containers, for usage reports and for sessions.
     pub(crate) running: Mutex<BTreeMap<ContainerId, Arc<Container>>>,
 }
 
@@ -57,7 +57,7 @@ impl Shared {
             let looked = tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
             looked.unwrap_or_else(|error| Err(ImageError::Pull(format!("the runtime failed: {error}"))))
         };
-        // What was imported or is built in is as new as it gets; what was fetched may be old.
+        // Imported and built-in images are always current. A pulled image may be outdated.
         let is_new = |image: &Image| policy != PullPolicy::Always || image.manifest.is_none();
         let (found, info) = match (found, &self.fetcher) {
             (Ok(found), Some(_)) if is_new(&found.0) => found,
@@ -74,7 +74,7 @@ impl Shared {
         Ok(info)
     }
 
-    /// What could be removed, and the room that is left.
+    /// The disk usage and the removable images.
     pub(crate) fn stored(&self) -> (DiskUse, Vec<StoredImage>) {
         let mut images: BTreeMap<String, u64> = BTreeMap::new();
         for (name, image) in self.images.fetched() {
@@ -105,7 +105,7 @@ impl Shared {
     fn compile_ahead(self: &Arc<Self>, image: &Image) {
         let (shared, digest) = (Arc::clone(self), image.digest.clone());
         self.io.spawn(async move {
-            // What is wrong with the image is told when a container is created from it.
+            // The creation of a container reports an invalid image.
             let _ = shared.compiler.program(&shared.images, &digest, shared.slicing.metering()).await;
         });
     }
@@ -158,7 +158,7 @@ fn disk_use(dir: &Path) -> DiskUse {
     }
 }
 
-/// The file system that a folder is on is not looked at: its images stay.
+/// This platform does not measure the file system, so its images stay.
 #[cfg(not(unix))]
 fn disk_use(_dir: &Path) -> DiskUse {
     DiskUse::default()

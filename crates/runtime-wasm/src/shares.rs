@@ -1,33 +1,33 @@
-//! What guests that spin have of the processor beside those that answer.
+//! Balances the CPU between spinning guests and services.
 //!
-//! Who spins comes after who answers, so that an answer is not late. Where services are never idle that would leave it next to nothing: then it comes
-//! a step earlier, until all that spin have half as much as all that answer, each counted by what it asks for. However many spin, a service that
-//! waits for its clients keeps its place.
+//! Spinning guests have a lower priority than services, which keeps responses fast. Services that are never idle would starve them. Their priority
+//! then rises step by step until they get half the services' share, weighted by requests. A service that waits for clients keeps its priority,
+//! however many guests spin.
 //!
-//! Nothing here schedules anybody; it says the niceness that a thread should have.
+//! This module schedules nothing. It only computes a thread's niceness.
 
 use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// By how much one look changes the niceness: that twice as much, or half as much, follows from it.
 const STEP: i32 = 3;
-/// The most that it takes away: the least nice thread that spins is as nice as those that answer.
+/// The largest boost: the least nice thread that spins is as nice as those that answer.
 const EARLIER_MAX: i32 = 18;
 
-/// What was seen since the last look, and what follows from those before.
+/// The measurements since the last adjustment, and the current boost.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
-    /// Threads that spin: without any, nobody needs to know who answers.
+    /// The number of spinning threads. Without any, services need no measuring.
     spinning: AtomicUsize,
     answered: Seen,
     spun: Seen,
-    /// What those who span would have had of a processor each.
+    /// The CPU time that the spinning guests would have had with a core each.
     wanted: AtomicU64,
-    /// What is taken off the niceness of those that spin.
+    /// The amount subtracted from the niceness of spinning guests.
     earlier: AtomicI32,
 }
 
-/// What guests of one kind had.
+/// The CPU time of one kind of guests.
 #[derive(Debug, Default)]
 struct Seen {
     nanos: AtomicU64,
@@ -41,7 +41,7 @@ impl Seen {
         self.asked.fetch_add(nanos.saturating_mul(weight), Ordering::Relaxed);
     }
 
-    /// What they had, and what they ask for, on average.
+    /// Their CPU time, and their average request.
     fn take(&self) -> (f64, f64) {
         let [nanos, asked] = [&self.nanos, &self.asked].map(|seen| seen.swap(0, Ordering::Relaxed) as f64);
         (nanos, asked / nanos.max(1.0))
@@ -58,7 +58,7 @@ impl Drop for Spins<'_> {
 }
 
 impl Shares {
-    /// Somebody who asks for so many thousandths of a core answered for so long.
+    /// Records the CPU time of a service that requests `weight` thousandths of a core.
     pub(crate) fn answered(&self, nanos: u64, weight: u64) {
         if self.is_spinning() {
             self.answered.add(nanos, weight);
@@ -76,17 +76,17 @@ impl Shares {
         self.spinning.load(Ordering::SeqCst) > 0
     }
 
-    /// Somebody who asks for so many thousandths of a core span for so long, which took this time.
+    /// Records the CPU time of a spinning guest that requests `weight` thousandths of a core, over the wall time `took`.
     pub(crate) fn spun(&self, nanos: u64, weight: u64, took: Duration) {
         self.spun.add(nanos, weight);
         self.wanted.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Looks at what was seen since the last time, and forgets it.
+    /// Adjusts the boost from the latest measurements, and resets them.
     pub(crate) fn look(&self) {
         let wanted = self.wanted.swap(0, Ordering::Relaxed) as f64;
         let ((answered, services_ask), (spun, ask)) = (self.answered.take(), self.spun.take());
-        // As much as services have, for what these ask for.
+        // The services' share, scaled to the spinning guests' requests.
         let as_much = answered * ask / services_ask.max(1.0);
         let earlier = self.earlier.load(Ordering::Relaxed);
         let next = if spun < as_much.min(wanted) / 2.0 {
@@ -94,7 +94,7 @@ impl Shares {
         } else if spun > as_much {
             (earlier - STEP).max(0)
         } else {
-            // Also where nobody was heard of: a slice may take longer than this.
+            // This includes a period without measurements, because a slice may outlast it.
             earlier
         };
         self.earlier.store(next, Ordering::Relaxed);
@@ -112,8 +112,8 @@ mod tests {
 
     const OWN: i32 = 19;
 
-    /// The niceness after so many looks, when before each guests answered and span for so many nanoseconds, and this is what the latter wanted. Both
-    /// ask for so much.
+    /// The niceness after `looks` adjustments. Each period has the given nanoseconds of answering, spinning and wanted spinning, with the given
+    /// requests.
     fn after(shares: &Shares, looks: u32, [answered, spun, wanted]: [u64; 3], [services_ask, ask]: [u64; 2]) -> i32 {
         let _spins = shares.spins();
         for _ in 0..looks {

@@ -25,22 +25,22 @@ use crate::wakes::{Noted, Notes};
 
 /// The length of an epoch tick, and of a time slice.
 const TICK: Duration = Duration::from_millis(1);
-/// The same where all guests that run spin, each on its thread: nobody waits for their threads.
+/// The tick while all running guests spin on their own threads, which no other guest waits for.
 const SPINNING_TICK: Duration = Duration::from_millis(4);
-/// Ticks in which nobody answered after which the ticker waits for somebody who does.
+/// The ticks without a running service after which the ticker parks.
 const IDLE_TICKS: u32 = 5;
-/// How long guests run until it is looked at who had how much of the processor: in less time one that begins would have had little.
+/// The period of the CPU share adjustment. A shorter one would undercount a guest that has just begun.
 const LOOK: Duration = Duration::from_millis(500);
 /// Guests for each processor that spin at one time, each on its thread: the kernel shares it among them, by their requests.
 const SPINNING_EACH: usize = 8;
-/// How long one of them spins where others wait for its turn.
+/// The turn of a spinning guest while others wait.
 const TURN: Duration = Duration::from_millis(10);
-/// The most guests with files that run at one time, each on a thread that may wait for a disk; or for ever, for another program's end of a pipe. So
-/// these are more than a node has pods, unless it is told to have more.
+/// The most concurrent guests with files. Each has a thread that may block on a disk, or for ever on a pipe. So the bound exceeds a node's default
+/// number of pods.
 pub(crate) const WITH_FILES_MAX: usize = 512;
 
 thread_local! {
-    /// How the slice goes of the guest that runs on this thread.
+    /// The slice state of the guest that runs on this thread.
     static SLICE: Cell<Slice> = const { Cell::new(Slice::Runs) };
     /// Since when it runs there.
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -50,17 +50,17 @@ thread_local! {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slice {
-    /// It has waited before, and no tick was seen yet.
+    /// The guest has waited before, and no tick was seen yet.
     Begins,
     /// The next tick ends it.
     Runs,
-    /// It was at work when it had to yield.
+    /// The guest was busy when it had to yield.
     Ended,
 }
 
 /// A guest that runs on this thread has seen a tick; whether it yields.
 ///
-/// The first one may be of long ago, when the guest waited: who answers requests and waits would have to yield at every other one.
+/// The first tick may date from a time when the guest waited. Counting it would make a service yield at every other request.
 pub(crate) fn is_over() -> bool {
     let is_over = match SLICE.get() {
         // A call of the host may have taken all of it.
@@ -76,7 +76,7 @@ pub(crate) fn is_interrupted() -> bool {
     SLICE.get() == Slice::Ended
 }
 
-/// Whether the guest that runs on this thread, and has more to do, may go on with it: its slice is not over.
+/// Whether this thread's guest may continue, because its slice is not over.
 pub(crate) fn goes_on() -> bool {
     let Some(since) = SINCE.get() else { return false };
     if SLICE.get() != Slice::Ended && since.elapsed() < TICK {
@@ -86,13 +86,12 @@ pub(crate) fn goes_on() -> bool {
     false
 }
 
-/// The guest that runs on this thread stays among those that answer, though its slice is over: where the machine is busy, that says little.
+/// Keeps this thread's guest on the shared threads although its slice is over. On a busy machine, an expired slice does not prove spinning.
 pub(crate) fn may_answer() {
     SLICE.set(Slice::Runs);
 }
 
-/// Ends the slice of the guest that runs on this thread if it has taken a tick: for calls of the host that have much to do, and that no
-/// tick interrupts.
+/// Ends the slice of this thread's guest if it has lasted a tick. Long host calls use this, because no tick interrupts them.
 pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     if SINCE.get().is_none_or(|since| since.elapsed() < TICK) {
         return Poll::Ready(());
@@ -102,13 +101,13 @@ pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     Poll::Pending
 }
 
-/// Comes before the first file of the component that runs on this thread.
+/// Runs before the first file access of this thread's component.
 ///
-/// Its calls wait for the disk themselves: most need not, and handing each to another thread takes ten times as long as the call does. So from
-/// now on it runs where nobody else waits for its thread.
+/// Its calls block on the disk directly. Most need not wait, and a hand-over to another thread costs ten times the call. So from now on the
+/// guest runs on a thread that may block.
 pub(crate) async fn has_files() {
     poll_fn(|cx| {
-        // Inline there is nobody else.
+        // An inline runtime has no other thread.
         if SINCE.get().is_none() || HAS_FILES.replace(true) {
             return Poll::Ready(());
         }
@@ -122,9 +121,9 @@ pub(crate) async fn has_files() {
 
 /// Advances the epoch while guests run, and sleeps while none does.
 pub(crate) struct Ticker {
-    /// How often a guest began to run where others wait for its thread, and how many do now: the upper and the lower half.
+    /// Counts turns on the shared threads: all turns so far in the upper half, the running ones in the lower.
     answering: AtomicU64,
-    /// It sleeps until somebody wakes it, or for longer than a slice.
+    /// The ticker sleeps until it is woken, or for longer than a slice.
     parked: AtomicBool,
     closed: AtomicBool,
     thread: OnceLock<Thread>,
@@ -133,9 +132,9 @@ pub(crate) struct Ticker {
     shares: Shares,
     /// Turns of guests that spin.
     spinning: Arc<Semaphore>,
-    /// Those who may wait for their quota on the thread that they spin on: there it takes the least.
+    /// Permits for guests to wait for their quota on their own thread, which costs the least.
     dozing: Semaphore,
-    /// Those of guests with files: one may wait for its file for ever, and keeps others of its kind from theirs at the most.
+    /// Permits for guests with files. One that blocks for ever can only delay other guests with files.
     with_files: Arc<Semaphore>,
 }
 
@@ -146,7 +145,7 @@ impl fmt::Debug for Ticker {
 }
 
 impl Ticker {
-    /// Starts the ticker's thread, for guests on so many processors.
+    /// Starts the ticker's thread, for guests on this many processors.
     pub(crate) fn start(processors: usize) -> std::io::Result<Arc<Self>> {
         let spinning = processors * SPINNING_EACH;
         let ticker = Arc::new(Self {
@@ -193,18 +192,19 @@ impl Ticker {
             if idle <= IDLE_TICKS || self.rest(answered) {
                 std::thread::sleep(TICK);
             }
-            // While nobody ran there was nothing to see.
+            // Time without a running guest does not count.
             seen += began.elapsed().min(SPINNING_TICK);
         }
     }
 
-    /// Sleeps until somebody answers, or as long as a slice of those that spin. Whether somebody does, who is to have a slice before the next tick.
+    /// Sleeps until a service runs, or for one slice of the spinning guests. Returns whether a service runs, which needs a full slice before the
+    /// next tick.
     fn rest(&self, answered: u64) -> bool {
-        // First say that it sleeps, then look again: whoever begins counts first and then looks whether it sleeps.
+        // Announce the sleep, then check again. A starting guest does the reverse: it counts itself, then checks for the sleep.
         self.parked.store(true, Ordering::SeqCst);
         let rest = match (self.shares.is_spinning(), self.closed.load(Ordering::SeqCst)) {
             (true, _) => SPINNING_TICK,
-            // Whoever still holds what ran in a runtime that is gone costs it little.
+            // A leftover handle to a dropped runtime then costs little.
             (false, true) => LOOK,
             (false, false) => Duration::MAX,
         };
@@ -222,12 +222,12 @@ impl Ticker {
         !engines.is_empty()
     }
 
-    /// Has this thread wait for so long, if it may; false where it may not, or nobody waits for it any more.
+    /// Sleeps on this thread for `pause`. False if no permit is free, or the caller has left.
     fn doze(&self, pause: Duration, left: &Left) -> bool {
         self.dozing.try_acquire().is_ok_and(|_dozes| left.sleep(pause))
     }
 
-    /// A guest begins to run where others wait for its thread.
+    /// Marks a guest's turn on a shared thread.
     fn answers(&self) -> Answers<'_> {
         self.answering.fetch_add((1 << u32::BITS) + 1, Ordering::SeqCst);
         self.wake_if_parked();
@@ -254,7 +254,7 @@ impl Ticker {
     }
 }
 
-/// A guest runs where others wait for its thread.
+/// A guest's turn on a shared thread.
 struct Answers<'a>(&'a Ticker);
 
 impl Drop for Answers<'_> {
@@ -272,17 +272,17 @@ impl Drop for Runs {
     }
 }
 
-/// What ends a time slice.
+/// The trigger that ends a time slice.
 #[derive(Clone, Debug)]
 pub(crate) enum Slicing {
     /// A tick; CPU time is measured.
     Ticks(Arc<Ticker>),
-    /// A count of instructions, which take the time of a virtual core: whoever runs inline has no thread that could tick.
+    /// A count of instructions, which take the time of a virtual core: an inline runtime has no thread that could tick.
     Fuel,
 }
 
 impl Slicing {
-    /// The time, for quotas. tokio's clock is the machine's unless somebody pauses it.
+    /// The time, for quotas. tokio's clock is the machine's unless a test pauses it.
     #[expect(clippy::unused_self, reason = "the clock belongs to the slices that it measures")]
     pub(crate) fn now(&self) -> Instant {
         tokio::time::Instant::now().into_std()
@@ -314,27 +314,26 @@ impl Slicing {
 
 /// A guest's future that runs within its account.
 ///
-/// It runs on the threads of its runtime, which wait for clients and answer them. Was it at work when its slice ended, it goes on on a thread for
-/// guests that spin, until it waits for something.
+/// The guest starts on the runtime's shared threads. If it is still busy when its slice ends, it moves to a spinning thread until it waits.
 pub(crate) struct Sliced<F: Future> {
     account: Arc<Account>,
     slicing: Slicing,
     pause: Option<Pin<Box<Sleep>>>,
     /// The wait for a turn.
     line: Option<Line>,
-    /// `None` while it is away.
+    /// `None` while the guest runs on another thread.
     guest: Option<Guest<F>>,
     away: Option<Away<Turned<F>>>,
 }
 
 type Line = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>> + Send>>;
-/// A guest that had its turn, and what came of it.
+/// A guest after its turn, with the poll's result.
 type Turned<F> = (Guest<F>, Poll<<F as Future>::Output>);
 
 struct Guest<F> {
     future: Pin<Box<F>>,
     notes: Notes,
-    /// It was at work when its last slice ended.
+    /// The guest was busy when its last slice ended.
     spins: bool,
     has_files: bool,
 }
@@ -364,8 +363,7 @@ impl<F: Future> Guest<F> {
         polled
     }
 
-    /// Slices as long as it spins, somebody wants it to, nobody waits for its turn, and the thread's niceness is right. It pauses as its quotas
-    /// want it to.
+    /// Runs slices while the guest spins, the caller waits, no other guest needs the turn, and the niceness fits. Pauses as the quotas require.
     fn spin(
         &mut self,
         (ticker, account, task): (&Ticker, &Account, &Waker),
@@ -374,7 +372,7 @@ impl<F: Future> Guest<F> {
         left: &Left,
     ) -> Poll<F::Output> {
         let _spins = ticker.spins();
-        // One with files may open many in a slice.
+        // A guest with files may open many in a slice.
         let _is_watched = self.has_files.then(|| ticker.answers());
         let (mut since, mut slice, mut time) = (Instant::now(), Slice::Begins, Whole::begin());
         loop {
@@ -402,7 +400,7 @@ impl<F: Future> Guest<F> {
     }
 }
 
-/// Another turn after this one and what comes between, unless that fails or somebody waits for it.
+/// Runs `between` and takes another turn, unless that fails or another guest waits.
 fn next_turn(turn: OwnedSemaphorePermit, between: impl FnOnce() -> bool) -> Option<OwnedSemaphorePermit> {
     let turns = Arc::clone(turn.semaphore());
     drop(turn);
@@ -439,7 +437,7 @@ where
     /// Waits for its turn.
     fn poll_turn(&mut self, turns: &Arc<Semaphore>, cx: &mut Context<'_>) -> Poll<Option<OwnedSemaphorePermit>> {
         let line = self.line.get_or_insert_with(|| Box::pin(Arc::clone(turns).acquire_owned()));
-        // Nobody closes it: an error would let it run.
+        // The semaphore never closes. An error would just let the guest run.
         let turn = ready!(line.as_mut().poll(cx)).ok();
         self.line = None;
         Poll::Ready(turn)
@@ -530,7 +528,7 @@ mod tests {
     use crate::exchange::Asked;
     use crate::reuse::{Busy as _, Counted, Seen};
 
-    /// Goes on behind all who were woken before. (tokio's own `yield_now` waits for its next look at the clock.)
+    /// Continues after all tasks that were woken earlier. (tokio's own `yield_now` waits for its next check of the clock.)
     async fn behind_others() {
         let mut was = false;
         poll_fn(|cx| {
@@ -580,7 +578,7 @@ mod tests {
         while guest.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             slices += 1;
         }
-        // One is enough, unless the machine has other things to do.
+        // One slice is enough, unless the machine has other things to do.
         assert!(slices < STEPS / 10, "{slices}");
         slicing.close();
     }
@@ -638,7 +636,7 @@ mod tests {
         let threads = Sliced::new(guest, Arc::clone(&account), slicing.clone()).await;
         let took = began.elapsed();
         assert!(threads[2..].iter().all(|thread| *thread == threads[1]), "{threads:?}");
-        // What it may have at once is over after the first of its pauses.
+        // The guest has spent its burst by its first pause.
         let used = Duration::from_nanos(account.usage().cpu_nanos);
         assert!(took + Duration::from_millis(100) > used * 5, "{used:?} in {took:?}");
         slicing.close();

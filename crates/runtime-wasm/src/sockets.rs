@@ -1,8 +1,8 @@
-//! Sockets of guests on the virtual network: what `wasi:sockets` means here, whichever version a guest speaks.
+//! Sockets of guests on the virtual network: the common core of all versions of `wasi:sockets`.
 //!
-//! A guest listens at its pod's own address, loopback or both. It connects within its pod directly and to everybody else through the
-//! host, whose Dialer knows services and policies. What the host holds for a socket counts as memory of the container: a guest that opens
-//! more than it may have ends; what others send and there is no room for is refused or lost.
+//! A guest listens at its pod's address, loopback or both. It connects directly within its pod, and otherwise through the host's Dialer,
+//! which knows Services and policies. Socket buffers count as the container's memory. A guest that opens too many sockets ends. Incoming
+//! traffic beyond the limit is refused or dropped.
 
 pub(crate) mod connection;
 mod lookup;
@@ -32,9 +32,9 @@ pub(crate) use self::wasi3::add_to_linker as add_wasi3_to_linker;
 
 /// Bytes in flight each way of a connection before the writer waits.
 const BUFFER: usize = 32 << 10;
-/// What a connection is charged with: what is read ahead, and what is not written yet.
+/// The memory charged for a connection: its read and write buffers.
 const CONNECTION_BYTES: usize = 2 * BUFFER;
-/// What one is charged with that a guest accepts: the buffer between the ends is here, too, each way.
+/// The memory charged for an accepted connection, which also holds the buffers between the two ends.
 const ACCEPTED_BYTES: usize = 2 * CONNECTION_BYTES;
 
 /// The network as one instance of a guest has it.
@@ -61,7 +61,7 @@ pub(crate) struct Sockets<'a> {
     pub(crate) table: &'a mut ResourceTable,
 }
 
-/// Says to a linker what the sockets' functions are given.
+/// Tells the linker which state the socket functions get.
 pub(crate) struct HasSockets;
 
 impl HasData for HasSockets {
@@ -90,7 +90,7 @@ impl Family {
     }
 }
 
-/// Why something about a socket fails.
+/// Why a socket operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Fault {
     #[error("invalid argument")]
@@ -138,7 +138,7 @@ fn is_remote(address: SocketAddr) -> bool {
     is_one && address.port() != 0
 }
 
-/// What a handle of the bindings names.
+/// Our resource behind a handle of the bindings.
 fn own<Theirs, Ours>(handle: &Resource<Theirs>) -> Resource<Ours>
 where
     Theirs: 'static,

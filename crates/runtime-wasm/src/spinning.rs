@@ -1,7 +1,7 @@
-//! Threads for guests that spin. They have their priority from their beginning, so the kernel runs who answers requests as soon as one
-//! comes; a thread that took a lower one for a while would need a privilege to take it back.
+//! Threads for guests that spin. They start with their low priority, so the kernel runs a service as soon as a request arrives. A
+//! thread that lowered its priority temporarily would need privilege to restore it.
 //!
-//! Nothing here says who spins, or whose turn it is.
+//! This module does not decide which guest spins or runs next.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,7 +24,7 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    /// For at most so many guests at one time.
+    /// Threads for at most `at_once` concurrent guests.
     pub(crate) fn new(at_once: usize) -> Self {
         Self { pools: Mutex::default(), at_once }
     }
@@ -50,7 +50,7 @@ impl Threads {
     ) -> Away<T> {
         let (here, left) = (Handle::current(), Arc::<Left>::default());
         let told = Arc::clone(&left);
-        // Without threads of their own they spin on the caller's, as who waits for files does.
+        // Without threads of their own they spin on the caller's, like guests that wait for files.
         let pool = self.pool(niceness).unwrap_or_else(|_| here.clone());
         let work = pool.spawn_blocking(move || {
             let _here = here.enter();
@@ -68,7 +68,7 @@ impl Drop for Threads {
     }
 }
 
-/// Whether nobody waits any more for what a thread does.
+/// Whether the caller has stopped waiting for a thread's work.
 #[derive(Debug, Default)]
 pub(crate) struct Left {
     left: Mutex<bool>,
@@ -84,7 +84,7 @@ impl Left {
         *self.lock()
     }
 
-    /// Has this thread sleep for so long, or until nobody waits for it: then it is false.
+    /// Sleeps for `time`. Returns false early if the caller stops waiting.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
         let slept = self.told.wait_timeout_while(self.lock(), time, |left| !*left);
         !*slept.unwrap_or_else(PoisonError::into_inner).0
@@ -96,7 +96,7 @@ impl Left {
     }
 }
 
-/// What a thread does for somebody. Once nobody waits for it any more it is told so.
+/// A handle to a thread's work. Dropping it notifies the thread.
 pub(crate) struct Away<T> {
     work: JoinHandle<T>,
     left: Arc<Left>,

@@ -15,8 +15,8 @@ use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
 use crate::flow::{Flow, with_returns};
 use crate::slices;
 
-/// The most a guest may write at once, in bytes: what WASI 0.2 lets a blocking write have. Each may be the end of a line, and a line takes
-/// the log a ten-thousandth of a millisecond.
+/// The most a guest may write at once, in bytes: the limit of a blocking write in WASI 0.2. Each may be the end of a line, and a line
+/// takes the log a ten-thousandth of a millisecond.
 const WRITE_MAX: usize = 4 << 10;
 
 /// The most clients that are attached to a container at one time: a further one is in the first one's place.
@@ -46,7 +46,7 @@ impl Outputs {
         self.any.store(true, Ordering::Release);
     }
 
-    /// The queues of one output, without those that nobody reads any more.
+    /// The queues of one output that still have a reader.
     fn of(&self, stream: LogStream) -> Vec<Flow> {
         if !self.any.load(Ordering::Acquire) {
             return Vec::new();
@@ -88,7 +88,7 @@ impl Log {
     }
 
     fn put_as_it_is(&self, bytes: &[u8]) {
-        // Before it is in the log: who has read it there and attaches then is not told it again, in the middle of what comes next.
+        // List the clients before writing the log. A client that reads the log and then attaches must not get these bytes again.
         let attached = self.outputs.of(self.stream);
         self.host.log(&self.container, self.stream, bytes);
         for flow in attached {
@@ -96,12 +96,12 @@ impl Log {
         }
     }
 
-    /// Whether everybody who is attached takes so many bytes more; asks to be woken when not.
+    /// Whether every attached client has room for `bytes`. Otherwise registers the waker.
     pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
         self.outputs.of(self.stream).iter().all(|flow| flow.poll_room(context, bytes))
     }
 
-    /// Waits until whoever is attached takes more.
+    /// Waits until every attached client takes more.
     pub(crate) async fn writable(&self) {
         for flow in self.outputs.of(self.stream) {
             flow.writable().await;
@@ -142,7 +142,7 @@ impl OutputStream for Log {
     }
 
     fn check_write(&mut self) -> StreamResult<usize> {
-        // Whoever is attached and reads nothing holds the guest up.
+        // An attached client that stops reading blocks the guest.
         Ok(self.outputs.of(self.stream).iter().filter_map(Flow::room).fold(WRITE_MAX, usize::min))
     }
 }
@@ -166,7 +166,7 @@ impl Pollable for Log {
 impl AsyncWrite for Log {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(slices::poll_yield(context));
-        // Whoever is attached and reads nothing holds the guest up.
+        // An attached client that stops reading blocks the guest.
         if !self.poll_room(context, 1) {
             return Poll::Pending;
         }

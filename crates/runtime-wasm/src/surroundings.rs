@@ -1,7 +1,7 @@
-//! What a container's program finds around it: arguments, environment, working directory and folders.
+//! The surroundings of a container's program: arguments, environment, working directory and folders.
 //!
-//! A component asks for them, and is given them then: one that answers a single request seldom does, and each folder takes two
-//! calls of the kernel. A module has them from its beginning.
+//! A component gets them on first use. An instance for one request seldom needs them, and each folder takes two system calls.
+//! A module has them from its beginning.
 
 use wasmtime::component::{Linker, Resource, ResourceTable};
 use wasmtime_wasi::filesystem::{Descriptor, Dir, OpenMode};
@@ -27,7 +27,7 @@ impl Preopen {
     }
 }
 
-/// What every instance of a container finds.
+/// The surroundings of every instance of a container.
 #[derive(Clone, Debug)]
 pub(crate) struct Surroundings {
     pub(crate) args: Vec<String>,
@@ -73,7 +73,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     add_to_linker(linker, "0.3.0", "get-initial-cwd")
 }
 
-/// Puts what is here in the place of wasmtime's own, which is there under the same version.
+/// Replaces wasmtime's functions of the same version with ours.
 fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -> wasmtime::Result<()> {
     linker.allow_shadowing(true);
     let mut environment = linker.instance(&format!("wasi:cli/environment@{version}"))?;

@@ -1,5 +1,5 @@
-//! A terminal's line discipline, as far as a program without one needs it: what is typed is echoed and edited, and given to the guest a line at a
-//! time; Ctrl-C ends it and Ctrl-D ends its input.
+//! A minimal line discipline. The terminal echoes and edits the input, and gives it to the guest one line at a time. Ctrl-C ends the guest, and
+//! Ctrl-D ends its input.
 
 use std::io;
 use std::pin::Pin;
@@ -12,19 +12,19 @@ use crate::container::Ending;
 use crate::flow::{Flow, GuestOut};
 use crate::stdio::Log;
 
-/// The longest line, as a terminal of Linux has it; what is typed beyond is not taken.
+/// The longest line, as in a Linux terminal. Further input is dropped.
 const LINE_MAX: usize = 4_096;
 const INTERRUPT: u8 = 0x03;
 const END_OF_FILE: u8 = 0x04;
 const KILL_LINE: u8 = 0x15;
 const BACKSPACES: [u8; 2] = [0x08, 0x7f];
 
-/// Where a terminal shows what is typed, between what its guest writes.
+/// Where a terminal echoes its input, between the guest's output.
 #[derive(Debug)]
 pub(crate) enum Screen {
     /// The one client's.
     Client(GuestOut),
-    /// The container's log, and whoever is attached.
+    /// The container's log, and the attached clients.
     Container(Log),
 }
 
@@ -44,13 +44,13 @@ impl Screen {
     }
 }
 
-/// A terminal: what was typed and is no whole line yet, and where it goes.
+/// A terminal: its unfinished line and its destinations.
 #[derive(Debug)]
 pub(crate) struct Terminal {
     line: Vec<u8>,
     to_guest: Flow,
     screen: Screen,
-    /// What is asked of the guest.
+    /// The request to end the guest.
     ending: watch::Sender<Ending>,
 }
 
@@ -103,8 +103,8 @@ impl Terminal {
         true
     }
 
-    /// Whether more may be typed: a guest that reads nothing makes whoever types wait, and so does a client that does not look at its screen. Ctrl-C
-    /// waits for nobody, the first time.
+    /// Whether the terminal takes more input. A guest that does not read, or a client that does not read the echo, blocks it. The first Ctrl-C never
+    /// waits.
     fn poll_ready(&self, context: &Context<'_>, bytes: &[u8]) -> bool {
         let interrupts = bytes.contains(&INTERRUPT) && *self.ending.borrow() < Ending::Interrupt;
         interrupts
@@ -202,7 +202,7 @@ mod tests {
         }
     }
 
-    /// What the guest reads and what the client sees of what is typed, and whether the guest is interrupted.
+    /// The guest's input and the client's echo for typed text, and whether the guest is interrupted.
     fn typed(text: &[u8]) -> (String, String, bool) {
         let mut typing = Typing::new();
         assert!(matches!(typing.write(text), Poll::Ready(Ok(count)) if count == text.len()));

@@ -1,7 +1,7 @@
 //! CPU time of a guest's turns on this thread, or of the thread that it has for itself. It tells time and decides nothing.
 //!
-//! The clock of a thread's CPU time takes a call of the kernel, and a guest that answers requests has turns of microseconds. What a short
-//! turn takes is therefore told by the machine's clock, which is right unless the thread was interrupted; then the turn was not short.
+//! The clock of a thread's CPU time takes a call of the kernel, and a guest that answers requests has turns of microseconds. So the
+//! machine's clock measures short turns. That is exact unless the thread was preempted, and then the turn was not short.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ thread_local! {
 struct Look {
     at: Instant,
     cpu_nanos: u64,
-    /// What was told of turns since.
+    /// The time reported for turns since then.
     told: u64,
 }
 
@@ -44,7 +44,7 @@ impl Turn {
         self.0
     }
 
-    /// The nanoseconds of CPU that it took: exact to what the thread did beside guests in the last millisecond before it.
+    /// The turn's CPU time in nanoseconds. It may include the thread's other work in the preceding millisecond.
     pub(crate) fn end(self) -> u64 {
         let now = Instant::now();
         let took = now.duration_since(self.0);
@@ -60,7 +60,7 @@ impl Turn {
     }
 }
 
-/// The CPU time of a thread that one guest has for itself: also what it takes to have it sleep and to wake it.
+/// The CPU time of a thread that one guest has for itself: including the cost of sleeping and waking.
 pub(crate) struct Whole(u64);
 
 impl Whole {
@@ -96,7 +96,7 @@ fn thread_cpu_nanos() -> u64 {
 mod tests {
     use super::*;
 
-    /// Has the thread at work for so long.
+    /// Keeps the thread busy for `nanos`.
     fn work(nanos: u64) {
         let until = thread_cpu_nanos() + nanos;
         while thread_cpu_nanos() < until {}

@@ -1,6 +1,6 @@
 //! The few programs that a Wasm container has beside its own: `tar` and `test`, on the pod's volumes, for `kubectl cp`.
 //!
-//! They see what the guest sees, and nothing else: each volume is a capability, so no link leads out of one.
+//! They see only the guest's volumes: each volume is a capability, so no link leads out of one.
 
 use std::cell::Cell;
 use std::io::{self, Read, Write};
@@ -10,7 +10,7 @@ use cap_std::fs::{Dir, OpenOptions};
 
 use crate::surroundings::Preopen;
 
-/// What `tar` ends with when something went wrong.
+/// The exit code of a failed `tar`.
 const TAR_FAILED: i32 = 2;
 /// The deepest folder that is packed.
 const DEPTH_MAX: usize = 128;
@@ -29,7 +29,7 @@ pub(crate) enum Tool {
 }
 
 impl Tool {
-    /// The program that a command means; `None`: none of these. An error is what it would say of its arguments.
+    /// The program that a command means; `None`: none of these. An error is the tool's message about its arguments.
     pub(crate) fn of(command: &[String]) -> Option<Result<Self, String>> {
         let program = command.first()?.rsplit('/').next()?;
         match program {
@@ -155,7 +155,7 @@ fn pack(preopens: &[Preopen], paths: &[String], stdout: &mut dyn Write) -> io::R
         let name = if name.as_os_str().is_empty() { PathBuf::from(".") } else { name };
         append(&mut archive, &dir, &inside, &name, 0).map_err(named)
     });
-    // An archive that has an end counts as whole, whatever else is told of it.
+    // A terminated archive would count as complete despite any error.
     open.set(packed.is_ok());
     packed.and_then(|()| archive.finish())
 }
@@ -296,7 +296,7 @@ fn place<R: Read>(dir: &Dir, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::
     match entry.header().entry_type() {
         tar::EntryType::Directory => dir.create_dir_all(path),
         tar::EntryType::Regular | tar::EntryType::Continuous => {
-            // What is there may be a link: the file takes its place.
+            // The existing entry may be a link: the file takes its place.
             if dir.symlink_metadata(path).is_ok_and(|found| !found.is_dir()) {
                 dir.remove_file(path)?;
             }

@@ -1,7 +1,7 @@
 //! Volumes and the other files of a pod: folders below the pod's own, opened for guests as preopens.
 //!
-//! WASI gives guests folders, never single files. What Kubernetes mounts as a file (a `subPath` of a ConfigMap, the
-//! termination message) is put into a folder made for the container, which the guest sees in the file's parent's place.
+//! WASI gives guests folders, never single files. Kubernetes mounts some single files: a ConfigMap's `subPath`, and the
+//! termination message. The runtime puts each into a folder that the guest sees as the file's parent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -42,24 +42,24 @@ pub(crate) struct PlacedFile {
 pub(crate) struct Folder {
     /// Where it is.
     pub(crate) host: PathBuf,
-    /// Keeps it open where a guest could put something else in its place: `host` leads to what was opened then.
+    /// Holds the folder open if a guest could replace it. `host` then leads to the opened folder.
     held: Option<Arc<Dir>>,
 }
 
 impl From<PathBuf> for Folder {
-    /// One whose name no guest can change.
+    /// A folder whose name no guest can change.
     fn from(host: PathBuf) -> Self {
         Self { host, held: None }
     }
 }
 
 impl Folder {
-    /// One that lies inside of a volume, where names are the guests'.
+    /// A folder inside a volume, where guests control the names.
     fn inside(dir: Dir, path: &Path) -> Self {
         Self { host: path_of_open(&dir, path), held: Some(Arc::new(dir)) }
     }
 
-    /// What is in it, and nothing that links lead to elsewhere.
+    /// Opens the folder so that no link leads out of it.
     pub(crate) fn open(&self) -> io::Result<Dir> {
         match &self.held {
             Some(dir) => dir.try_clone(),
@@ -77,7 +77,7 @@ impl PodDir {
         files::remove_dir(&self.0)
     }
 
-    /// Makes a volume or replaces what is in it.
+    /// Makes a volume or replaces its contents.
     pub(crate) fn write_volume(&self, volume: &str, source: &VolumeSource) -> Result<(), String> {
         let name = one_component(volume)?;
         match source {
@@ -98,7 +98,7 @@ impl PodDir {
         self.0.join("volumes")
     }
 
-    /// Volumes whose files come from the cluster: guests only read them, whatever the mount says.
+    /// Volumes whose files come from the cluster: guests only read them, even with a writable mount.
     fn given(&self) -> PathBuf {
         self.0.join("files")
     }
@@ -145,7 +145,7 @@ impl PodDir {
         Ok(Prepared { preopens, termination_message })
     }
 
-    /// What the pod has on the disk: what it wrote, not what the cluster gave it.
+    /// The pod's disk usage, without the files that the cluster gave it.
     pub(crate) fn used(&self) -> StorageUse {
         let mut used = StorageUse::default();
         for (name, bytes) in sizes_in(&self.scratch()) {
@@ -171,7 +171,7 @@ impl PodDir {
             return Ok(Mounted::Dir { folder: root, is_given });
         };
         let path = relative(sub_path)?;
-        // Guests may have put links into the volume, and may do so at this moment: what is mounted, or made, is opened inside of it.
+        // Guests may have put links into the volume, and may do so at this moment: the mounted path is opened inside of it.
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::PermissionDenied => format!("subPath {sub_path:?} is outside of its volume"),
             _ => format!("mount subPath {sub_path:?}: {error}"),
@@ -193,7 +193,7 @@ enum Mounted {
     File(fs::File),
 }
 
-/// A path to a folder as it was opened, whatever is where it was.
+/// A path to the opened folder, even if its original path was replaced.
 #[cfg(unix)]
 fn path_of_open(dir: &Dir, _path: &Path) -> PathBuf {
     use std::os::fd::AsRawFd as _;
@@ -233,13 +233,13 @@ impl Made {
     }
 }
 
-/// What each entry of a folder takes up on the disk.
+/// The disk usage of each entry of a folder.
 fn sizes_in(dir: &Path) -> Vec<(String, u64)> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), size_below(&entry.path()))).collect()
 }
 
-/// What a file, or a folder with all that is in it, takes up on the disk. Links are not followed, and what goes away meanwhile counts for nothing.
+/// The disk usage of a file or a whole folder. It follows no links and skips files that vanish meanwhile.
 fn size_below(path: &Path) -> u64 {
     let (mut total, mut waiting) = (0, vec![path.to_owned()]);
     while let Some(path) = waiting.pop() {
@@ -272,7 +272,7 @@ fn mounted_above(preopens: &[Preopen], guest_path: &str) -> Option<PlacedFile> {
     Some(PlacedFile { folder: mount.folder.clone(), path: relative(rest.to_str()?).ok()?.to_owned() })
 }
 
-/// What a container left as its termination message. A guest may have put anything in its place: only a file inside of the folder is read.
+/// Reads a container's termination message. A guest may have put anything in its place: only a file inside of the folder is read.
 pub(crate) fn termination_message(file: &PlacedFile) -> Option<String> {
     let dir = file.folder.open().ok()?;
     if !dir.symlink_metadata(&file.path).ok()?.is_file() {
@@ -335,7 +335,7 @@ fn host_folder<'a>(path: &'a Path, expects: &str) -> Result<&'a Path, String> {
     if path.is_dir() { Ok(path) } else { Err(format!("hostPath type check failed: {shown} is not a directory")) }
 }
 
-/// Has a volume be a folder elsewhere: what is there is neither measured nor removed with the pod.
+/// Links a volume to an outside folder, which the runtime neither measures nor removes with the pod.
 fn link(folder: &Path, volume: &Path) -> Result<(), String> {
     if fs::read_link(volume).is_ok_and(|before| before == folder) {
         return Ok(());

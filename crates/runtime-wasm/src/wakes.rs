@@ -1,4 +1,4 @@
-//! Who woke a task, or a part of it, and when that is polled again.
+//! Tracks the wake-ups of a task and its parts, to avoid needless polls.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Nobody has woken it.
+/// No wake-up is pending.
 const ASLEEP: u8 = 0;
-/// It is polled by somebody who looks afterwards whether it was woken: the task need not be.
+/// The poller checks for wake-ups afterwards, so the task needs no waking.
 const POLLED: u8 = 1;
 const WOKEN: u8 = 2;
 
 /// Wakes a task, and notes that it did.
 ///
-/// It does so once, and not while somebody looks afterwards: a task that is woken while it runs has another thread look for work, which may take the
-/// processor from this one.
+/// It wakes the task once, and not while the poller will check afterwards. Waking a running task starts another thread, which may take this one's
+/// CPU.
 pub(crate) struct Noted {
     state: AtomicU8,
     task: Waker,
@@ -77,13 +77,13 @@ impl Notes {
             let noted = Noted::new(task);
             (Arc::clone(&noted), Waker::from(noted))
         });
-        // A swap and no store: whoever woke it before is seen with all that he did before that.
+        // A swap instead of a store makes the earlier waker's writes visible.
         noted.state.swap(state, Ordering::SeqCst);
         waker
     }
 }
 
-/// A future that is polled only when it was woken itself: what else wakes its task costs it next to nothing.
+/// A future that is polled only when it was woken itself: other wake-ups of its task cost it next to nothing.
 pub(crate) struct Aside<F> {
     future: Pin<Box<F>>,
     notes: Notes,
@@ -110,8 +110,8 @@ impl<F: Future> Future for Aside<F> {
 /// How often a future is polled again at once before others have their turn.
 const AT_ONCE_MAX: usize = 8;
 
-/// Polls until it is ready, and at once again where it was woken in the meantime: a task that leaves that to tokio's threads wakes another one of
-/// them, which finds nothing to do, and may take the processor from this one.
+/// Polls until ready, and polls again at once after a wake-up during the poll. Leaving that to tokio would wake an idle thread, which may take
+/// this one's CPU.
 pub(crate) async fn at_once<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
     let mut notes = Notes::default();
     poll_fn(|cx| {
@@ -163,7 +163,7 @@ mod tests {
         aside.notes.0.as_ref().unwrap().1.wake_by_ref();
         assert!(task.was_woken());
         assert!(Pin::new(&mut aside).poll(&mut cx).is_pending());
-        // Whoever else has the task from now on is told, too.
+        // A later waker of the task is notified too.
         assert!(Pin::new(&mut aside).poll(&mut Context::from_waker(Waker::noop())).is_ready());
         assert_eq!(polls, 3);
         assert!(waker.is_some());

@@ -1,4 +1,4 @@
-//! A quota as a token bucket that may go into debt: what a slice took too much is waited for before the next.
+//! A quota as a token bucket that may go into debt: the guest waits off an overrun before its next slice.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! `coracle:pod/lifecycle`: a guest learns that it is to end, says whether it is ready, and reads what its pod is called.
+//! `coracle:pod/lifecycle`: a guest learns that it is to end, says whether it is ready, and reads its pod's metadata.
 //!
 //! `wit/lifecycle.wit` describes it to guests of WASI 0.2, `wit/lifecycle-0.3.wit` to those of 0.3, where waiting is a function that takes its time.
 
@@ -26,7 +26,7 @@ pub(crate) const TERMINATION: &str = "termination";
 /// The least between two changes of readiness: each is written into the pod's status. A guest that changes its mind faster waits.
 const READINESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a guest said last of its readiness, and when; the agent takes it for ready before it says anything.
+/// A guest's last readiness report and its time. A guest counts as ready before its first report.
 #[derive(Debug)]
 pub(crate) struct Readiness(Mutex<(bool, Option<Instant>)>);
 
@@ -106,7 +106,7 @@ pub(super) fn link(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     })
 }
 
-/// What is the same in both versions.
+/// Links the functions that both versions share.
 fn link_words(lifecycle: &mut LinkerInstance<'_, Guest>) -> wasmtime::Result<()> {
     lifecycle
         .func_wrap("terminating", |guest, (): ()| Ok((*guest.data().platform.ending.borrow() >= Ending::Interrupt,)))?;

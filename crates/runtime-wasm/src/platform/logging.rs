@@ -41,7 +41,7 @@ pub(super) fn link(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
             |guest: StoreContextMut<'_, Guest>, (level, context, message): (Level, String, String)| {
                 Box::new(async move {
                     let log = &guest.data().platform.log;
-                    // Whoever is attached and reads nothing holds the guest up.
+                    // An attached client that stops reading blocks the guest.
                     log.writable().await;
                     log.line(&line(level, &context, &message));
                     Ok(())
@@ -52,7 +52,7 @@ pub(super) fn link(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     Ok(())
 }
 
-/// `WARN database: connection lost`, in one line whatever is in it.
+/// `WARN database: connection lost`, always on one line.
 fn line(level: Level, context: &str, message: &str) -> String {
     let level = match level {
         Level::Trace => "TRACE",

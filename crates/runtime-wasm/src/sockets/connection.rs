@@ -1,4 +1,4 @@
-//! The two ways of a connection, as guests read and write them: never waiting, and told when it is worth another try.
+//! The two directions of a connection. Guests read and write without blocking, and poll for readiness.
 
 use std::io;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use super::{BUFFER, Fault};
 use crate::placement::Spawner;
 
-/// How long what a guest wrote last may take to be taken after the guest has let the connection go.
+/// How long the last written bytes may take to drain after the guest has closed the connection.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Any stream of bytes.
@@ -26,7 +26,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 pub(crate) struct Reader {
     /// `None`: nothing more is read.
     half: Option<ReadHalf<Box<dyn Stream>>>,
-    /// What was read to see whether there is something.
+    /// The bytes that a readiness check has read ahead.
     ahead: Bytes,
     broken: bool,
     _held: Arc<Held>,
@@ -43,14 +43,14 @@ type Out = WriteHalf<Box<dyn Stream>>;
 
 enum Writing {
     Idle(Out),
-    /// The rest of what the guest wrote is on its way.
+    /// A task is sending the rest of the guest's last write.
     Busy(JoinHandle<io::Result<Out>>),
     /// Nothing more is written.
     Closed,
     Broken,
 }
 
-/// Both ways of a connection; what it holds is given back when both are gone.
+/// Both ways of a connection; its memory is released when both are gone.
 pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reader, Writer) {
     let (from, to) = tokio::io::split(stream);
     let held = Arc::new(held);
@@ -83,7 +83,7 @@ impl Reader {
         Poll::Ready(())
     }
 
-    /// At most so many bytes, none at the end.
+    /// Takes at most `max` bytes; an empty result is the end.
     pub(crate) fn poll_take(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Bytes, Fault>> {
         ready!(self.poll_fill(cx));
         if self.ahead.is_empty() && self.broken {
@@ -123,7 +123,7 @@ impl Writer {
         }
     }
 
-    /// Writes all of it: at once what is taken at once, and the rest on its own.
+    /// Writes all bytes: as many as possible now, and the rest in a task.
     pub(crate) fn write(&mut self, mut bytes: Bytes) -> Result<(), Fault> {
         let mut half = match std::mem::replace(&mut self.state, Writing::Closed) {
             Writing::Idle(half) => half,
@@ -174,7 +174,7 @@ impl Writer {
         }
     }
 
-    /// Writes no more: the other side reads the end behind what was written.
+    /// Writes no more: the other side reads the end after the written bytes.
     pub(crate) fn shut(&mut self) {
         let state = std::mem::replace(&mut self.state, Writing::Closed);
         let held = Arc::clone(&self.held);
@@ -194,7 +194,7 @@ impl Writer {
     }
 }
 
-/// What was written last has its time, and then the connection ends.
+/// Gives the last write time to drain, then ends the connection.
 impl Drop for Writer {
     fn drop(&mut self) {
         if matches!(self.state, Writing::Busy(_)) {

@@ -15,11 +15,11 @@ const NAME_MAX: usize = 253;
 /// Why a name has no addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LookupFault {
-    /// It is no name.
+    /// The name is invalid.
     InvalidName,
     /// The pod looks up as many as it may.
     TooMany,
-    /// Nobody has it.
+    /// The name has no address.
     Unresolvable,
 }
 

@@ -22,8 +22,8 @@ use crate::pipe::Inside;
 
 /// The most connections that wait to be accepted; as many as a guest gets that asks for no number, which is the standard library's.
 const BACKLOG_MAX: usize = 128;
-/// How long a connection waits for a place among them before it is refused. A guest that is only slow has one sooner, and where one hangs, who
-/// connects to its service goes on to the next endpoint.
+/// How long a connection waits for room in the backlog. A slow guest makes room sooner. If the guest hangs, the refused client tries the next
+/// endpoint.
 const PLACE_WAIT: Duration = Duration::from_secs(1);
 
 /// Where connections to a bound socket arrive.
@@ -44,8 +44,7 @@ struct Arrived {
 }
 
 impl Arrivals {
-    /// Puts a connection into the queue, and waits a while where that is full; `None`: it is refused, because nobody listens, or has a place or memory
-    /// for it.
+    /// Queues a connection, and waits briefly if the backlog is full. `None`: the listener is gone, or has no room or memory.
     pub(crate) fn connect(
         &self,
         at: SocketAddr,
@@ -73,7 +72,7 @@ pub(crate) struct Accepting {
     net: GuestNetwork,
     family: Family,
     queue: mpsc::Receiver<Arrived>,
-    /// What was taken out to see whether there is something.
+    /// The connection that a readiness check has taken from the queue.
     ahead: Option<Arrived>,
 }
 
@@ -83,7 +82,7 @@ impl Accepting {
         if self.ahead.is_none() {
             match ready!(self.queue.poll_recv(cx)) {
                 Some(arrived) => self.ahead = Some(arrived),
-                // The socket is gone; so is who could ask.
+                // The socket is gone, so no caller will poll again.
                 None => return Poll::Pending,
             }
         }
@@ -106,7 +105,7 @@ impl Accepting {
     }
 }
 
-/// What a guest sets and reads again. Nothing is lost on the way here, so that nothing keeps a connection alive or counts hops.
+/// Options that the runtime only stores. The virtual network loses nothing, so it needs no keepalive or hop count.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) keep_alive: bool,
@@ -189,7 +188,7 @@ impl TcpSocket {
         Self { net, family, options: Options::default(), backlog: BACKLOG_MAX, state, _permit: permit }
     }
 
-    /// Takes a port; any where it is 0.
+    /// Binds to a port; 0 picks a free one.
     pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), Fault> {
         if !matches!(self.state, State::New) {
             return Err(Fault::InvalidState);
@@ -234,7 +233,7 @@ impl TcpSocket {
                 self.backlog = usize::try_from(wanted).unwrap_or(BACKLOG_MAX).min(BACKLOG_MAX);
                 Ok(())
             }
-            // What already listens keeps what it has.
+            // A listening socket keeps its backlog.
             State::Listening(_) => Ok(()),
             _ => Err(Fault::InvalidState),
         }
@@ -371,7 +370,7 @@ mod tests {
         assert!((&mut second).now_or_never().is_none());
         assert!(queue.recv().await.is_some());
         assert!(second.await.is_some());
-        // Nobody makes room for this one.
+        // The backlog stays full for this connection.
         assert!(connect().await.is_none());
         drop(queue);
         assert!(connect().now_or_never().expect("nobody listens any more").is_none());

@@ -1,5 +1,5 @@
-//! Sockets for datagrams. Within a pod a datagram goes from queue to queue; with everybody else each socket has a flow, a stream of framed
-//! datagrams as the port of runtimes has them, until neither end has said anything for a while.
+//! UDP sockets. Within a pod a datagram moves from queue to queue. For any other peer a socket has a flow, which is a stream of framed
+//! datagrams. An idle flow ends.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,18 +17,18 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 use super::{Family, Fault, GuestNetwork, is_remote};
 use crate::network::{Claim, Holder, Side, sides};
 
-/// The largest datagram: what IP leaves of 64 KiB.
+/// The largest datagram: 64 KiB minus the IP and UDP headers.
 const DATAGRAM_MAX: usize = 65_507;
 /// Datagrams that wait in a queue; more are lost.
 const WAITING_MAX: usize = 64;
-/// Others that a socket talks to at a time; datagrams of more are lost.
+/// The most concurrent peers of a socket. Datagrams of further peers are dropped.
 const FLOWS_MAX: usize = 1_024;
 /// Bytes in flight each way of a flow.
 const FLOW_BUFFER: usize = 8 << 10;
-/// A flow ends when nothing went either way for this long: what Linux' connection tracking gives a stream of datagrams.
+/// A flow ends after this idle time, like a UDP stream in Linux's connection tracking.
 const IDLE_MAX: Duration = Duration::from_mins(2);
 
-/// A datagram, and what it holds of its container's memory while it waits.
+/// A queued datagram, with its charge on the container's memory.
 #[derive(Debug)]
 struct Datagram {
     bytes: Bytes,
@@ -69,14 +69,14 @@ impl Mailbox {
         Some(Datagram { bytes, peer, _held: held })
     }
 
-    /// Puts a datagram into the queue. What finds no room is lost.
+    /// Queues a datagram, or drops it if there is no room.
     fn put(&self, bytes: Bytes, from: SocketAddr) {
         if let Some(datagram) = self.datagram(bytes, from) {
             let _ = self.queue.try_send(datagram);
         }
     }
 
-    /// A way for somebody who begins to talk to this socket; `None`: there are too many.
+    /// A flow for a new peer of this socket; `None`: there are too many.
     pub(crate) fn attach(&self, from: SocketAddr) -> Option<ByteStream> {
         let (theirs, ours) = tokio::io::duplex(FLOW_BUFFER);
         let held = self.net.memory.hold(2 * FLOW_BUFFER).ok()?;
@@ -109,7 +109,7 @@ impl Mailbox {
         }
     }
 
-    /// Sends a datagram to somebody outside of the pod.
+    /// Sends a datagram to a peer outside of the pod.
     fn send_out(&self, bytes: Bytes, to: SocketAddr, port: u16) {
         let Some(mut datagram) = self.datagram(bytes, to) else { return };
         let flow = self.flows().by_peer.get(&to).map(|(_, sender)| sender.clone());
@@ -189,7 +189,7 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), datagram: &[u8]) -> std::
     stream.flush().await
 }
 
-/// What waits for a socket.
+/// A socket's queued datagrams.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     waiting: mpsc::Receiver<Datagram>,
@@ -197,7 +197,7 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Ready when there is a datagram of the one peer, or of anybody: others' are thrown away.
+    /// Ready when a datagram has arrived. With `only`, drops the datagrams of other peers.
     pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>, only: Option<SocketAddr>) -> Poll<()> {
         loop {
             if let Some(datagram) = &self.ahead {
@@ -213,7 +213,7 @@ impl Inbox {
         }
     }
 
-    /// The next datagram, and who sent it.
+    /// The next datagram, and its sender.
     pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>, only: Option<SocketAddr>) -> Poll<(Bytes, SocketAddr)> {
         std::task::ready!(self.poll_arrived(cx, only));
         match self.ahead.take() {
@@ -241,7 +241,7 @@ struct Bound {
     inbox: Arc<Mutex<Inbox>>,
 }
 
-/// A port that datagrams are sent from. It is let go with the last that has it.
+/// A port that datagrams are sent from. It closes with its last handle.
 #[derive(Clone, Debug)]
 pub(crate) struct Port(Arc<Claimed>);
 
@@ -259,7 +259,7 @@ impl Drop for Claimed {
 }
 
 impl Port {
-    /// Sends a datagram. That it arrives is not known to anybody.
+    /// Sends a datagram without any guarantee of delivery.
     pub(crate) fn send(&self, bytes: Bytes, to: SocketAddr) -> Result<(), Fault> {
         let Claimed { claim, mailbox, family } = &*self.0;
         if !is_remote(to) || !family.has(to.ip()) {
@@ -276,7 +276,7 @@ impl Port {
             Some((side, other)) => {
                 other.put(bytes, SocketAddr::new(net.pod.address_at(side, to.is_ipv6()), claim.port));
             }
-            // Nobody is there.
+            // No socket has that port.
             None if side.is_some() && !net.pod.is_shared => {}
             None => mailbox.send_out(bytes, to, claim.port),
         }
@@ -300,7 +300,7 @@ impl UdpSocket {
         })
     }
 
-    /// Takes a port; any where it is 0.
+    /// Binds to a port; 0 picks a free one.
     pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), Fault> {
         if self.bound.is_some() {
             return Err(Fault::InvalidState);
@@ -331,7 +331,7 @@ impl UdpSocket {
         self.bind((any, 0).into())
     }
 
-    /// Talks to one peer only from now on, or to anybody.
+    /// Talks to one peer only from now on, or to any peer.
     pub(crate) fn connect(&mut self, remote: Option<SocketAddr>) -> Result<(), Fault> {
         if let Some(remote) = remote
             && (!is_remote(remote) || !self.family.has(remote.ip()))
@@ -347,14 +347,14 @@ impl UdpSocket {
         self.bound.as_ref().map(|bound| bound.port.clone()).ok_or(Fault::InvalidState)
     }
 
-    /// What waits for it.
+    /// The socket's queue of received datagrams.
     pub(crate) fn inbox(&self) -> Result<Arc<Mutex<Inbox>>, Fault> {
         self.bound.as_ref().map(|bound| Arc::clone(&bound.inbox)).ok_or(Fault::InvalidState)
     }
 
     pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
         let bound = self.bound.as_ref().ok_or(Fault::InvalidState)?;
-        // Who talks to one peer has the address that the peer sees.
+        // A connected socket has the address that the peer sees.
         let ip = match self.remote.map(|remote| remote.ip().to_canonical()) {
             Some(remote) if bound.at.ip().is_unspecified() => {
                 let side = self.net.pod.side(remote).unwrap_or(Side::Own);

@@ -1,4 +1,4 @@
-//! `wasi:sockets` 0.2. Handles of guests name resources of ours: the types in wasmtime's bindings only tell kinds of handles apart, and no
+//! `wasi:sockets` 0.2. Handles of guests name resources of ours. The types in wasmtime's bindings only tell kinds of handles apart, and no
 //! socket of the operating system is behind them.
 
 mod streams;
@@ -98,7 +98,7 @@ where
     Resource::new_own(handle.rep())
 }
 
-/// Something of ours as a handle of the bindings.
+/// Our resource as a handle of the bindings.
 fn handle<Ours, Theirs>(own: &Resource<Ours>) -> Resource<Theirs>
 where
     Theirs: 'static,
@@ -107,7 +107,7 @@ where
     Resource::new_own(own.rep())
 }
 
-/// What is not ready now is asked for again.
+/// Polls once. The guest asks again after a pending result.
 fn now<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
     poll(&mut Context::from_waker(Waker::noop()))
 }

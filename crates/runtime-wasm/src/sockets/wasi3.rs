@@ -33,7 +33,7 @@ fn code(fault: Fault) -> ErrorCode {
     match fault {
         Fault::InvalidArgument => ErrorCode::InvalidArgument,
         Fault::InvalidState => ErrorCode::InvalidState,
-        // 0.3 has no word for it.
+        // WASI 0.3 has no error code for this.
         Fault::TooMany => ErrorCode::Other(Some(fault.to_string())),
         Fault::NotBindable => ErrorCode::AddressNotBindable,
         Fault::InUse => ErrorCode::AddressInUse,

@@ -145,7 +145,7 @@ fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
     assert_eq!(volume.world.log(&id, "stdout"), said, "as many as before");
 }
 
-/// Runs a test in a process that may have so many files open: the others of this process would miss them.
+/// Runs a test in its own process with a limit of `count` open files, so that it starves no other test.
 fn with_files(count: u64, test: &str, run: impl FnOnce()) {
     const ALONE: &str = "CORACLE_TEST_ALONE";
     if std::env::var_os(ALONE).is_some() {
@@ -181,7 +181,7 @@ fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
 
 fn last_files() {
     let world = World::new();
-    // What the runtime opens at its start is closed by then, and leaves no gaps.
+    // The files that the runtime opens at its start are closed by then, and leave no gaps.
     neighbour_is_well(&world, "first");
     let mut taken = Vec::new();
     while taken.last().is_none_or(|file: &std::fs::File| file.as_raw_fd() < 900) {

@@ -55,7 +55,7 @@ fn a_guest_that_used_up_its_fuel_ends_and_one_with_enough_does_not() {
 #[test]
 fn a_rate_of_fuel_slows_a_guest_and_does_not_end_it() {
     let world = World::new();
-    // Some 100 million instructions at 500 million a second; what a slice of a millisecond takes too much is waited for.
+    // Some 100 million instructions at 500 million a second; the guest waits off each slice's overrun.
     let counts = r#"(module (func (export "_start") (local $i i32)
         (loop $again
             (local.set $i (i32.add (local.get $i) (i32.const 1)))
@@ -89,7 +89,7 @@ fn a_limited_spinner_gets_its_share_of_time() {
 #[cfg(target_os = "linux")]
 fn stay_on_one_processor() {
     #[expect(unsafe_code, reason = "the standard library cannot say where a thread runs")]
-    // SAFETY: a set of processors is numbers, of which none is invalid; it is as long as it is said to be, and 0 means the calling thread.
+    // SAFETY: every bit pattern is a valid CPU set, the size matches the set, and 0 means the calling thread.
     let result = unsafe {
         let mut one: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(usize::try_from(libc::sched_getcpu()).unwrap(), &mut one);
@@ -98,8 +98,8 @@ fn stay_on_one_processor() {
     assert_eq!(result, 0);
 }
 
-/// Only Linux has priorities of threads. They say who goes first on one processor; on several, what other tests do may leave one of them to those that
-/// ask for nothing.
+/// Only Linux has priorities of threads. They order the threads of one CPU. With several CPUs, other tests' load may leave a whole CPU to the guests
+/// without requests.
 #[cfg(target_os = "linux")]
 #[test]
 fn guests_that_all_want_more_than_there_is_have_it_by_their_requests() {

@@ -1,4 +1,4 @@
-//! Interfaces beyond WASI's core: configuration, logging, and what a pod is to its program.
+//! Interfaces beyond WASI's core: configuration, logging, and the pod's lifecycle.
 
 use coracle_node::runtime::{PodMetadata, RuntimeCommand};
 

@@ -212,7 +212,7 @@ fn a_request_ends_with_whoever_waits_for_its_client() {
     assert_eq!(world.exit(&id).code, 0);
 }
 
-/// A stream that breaks when it is told to. Like a socket it tells of that who has read last.
+/// A stream that breaks when it is told to. Like a socket, it wakes only its last reader.
 struct Fragile {
     stream: ByteStream,
     state: Arc<Mutex<State>>,

@@ -72,7 +72,7 @@ fn container(wait: u64) -> ContainerSpec {
     }
 }
 
-/// Runs the program to its end: what it printed, how it ended, and how many seconds that took.
+/// Runs the program to its end: its output, how it ended, and how many seconds that took.
 fn run(seed: u64, wait: u64) -> (String, Exit, u64) {
     let images = SimulatedImages::new().unwrap();
     images.import("everything", everything()).unwrap();
@@ -98,7 +98,7 @@ fn run(seed: u64, wait: u64) -> (String, Exit, u64) {
     }
 }
 
-/// What is printed before anything that is drawn.
+/// The output before the first random value.
 fn steady(printed: &str) -> Vec<&str> {
     printed.lines().take_while(|line| !line.starts_with("drawn")).collect()
 }

@@ -44,7 +44,7 @@ fn start_with(world: &World, pod: &str, container: &str, args: &[&str], limits: 
     id
 }
 
-/// Runs the program to its end, and answers what it said.
+/// Runs the program to its end, and returns its output.
 #[track_caller]
 fn run(world: &World, pod: &str, container: &str, args: &[&str]) -> String {
     let id = start(world, pod, container, args);
@@ -121,7 +121,7 @@ fn what_listens_on_loopback_is_reached_from_inside_alone() {
     assert!(world.open(7000).is_err());
     assert_eq!(run(&world, OTHER_POD, "client", &["ask", "10.42.0.5:7000", "hi"]), "error ConnectionRefused\n");
     assert!(run(&world, POD, "client", &["ask", "localhost:7000", "hi"]).contains("heard \"hi\""));
-    // As port-forwards come.
+    // A port-forward has this source.
     let from = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let stream = block_on(world.runtime.open(StreamSpec::Port { pod: POD.into(), port: 7000, from })).unwrap();
     assert_eq!(exchange_over(stream, "hello\n"), "web-0 heard \"hello\" from 127.0.0.1\n");
@@ -179,7 +179,7 @@ fn connections_count_as_memory_of_who_opens_them() {
     let greedy = start_with(&world, POD, "greedy", &["take", "10.42.0.6:7000", "1000"], limits(8 << 20));
     let exit = world.exit(&greedy);
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
-    // Who was connected to goes on.
+    // The listening guest survives.
     assert!(run(&world, POD, "after", &["take", "10.42.0.6:7000", "1"]).ends_with("took 1\n"));
 }
 
@@ -190,7 +190,7 @@ fn connections_that_a_full_container_has_no_memory_for_are_refused() {
     let server = start_with(&world, OTHER_POD, "main", &["hold", "0.0.0.0:7000"], limits);
     world.wait_for_output(&server);
     assert_eq!(run(&world, POD, "client", &["take", "10.42.0.6:7000", "200"]), "error ConnectionRefused\n");
-    // What others send has not ended it.
+    // The incoming traffic has not ended the guest.
     world.send(RuntimeCommand::StopContainer(server.clone()));
     assert_eq!(world.exit(&server).code, 143);
 }

@@ -1,4 +1,4 @@
-//! A host that remembers what it is told, and short ways to run guests on it.
+//! A host that records its events, and short ways to run guests on it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,7 +29,7 @@ pub(crate) struct Host {
     runtime: OnceLock<Weak<WasmRuntime>>,
     /// Closed with this.
     exists: OnceLock<mpsc::Sender<()>>,
-    /// Who connects to [`GATE`] waits here, and is refused.
+    /// A connection to [`GATE`] waits here, and is refused.
     gate: Arc<Gate>,
 }
 
@@ -122,14 +122,14 @@ impl Host {
 }
 
 impl Host {
-    /// Waits until what was heard is like that.
+    /// Waits until the recorded events meet a condition.
     fn wait_until(&self, what: &str, holds: impl Fn(&Heard) -> bool) {
         let heard = self.heard.lock().unwrap();
         let (heard, timeout) = self.changed.wait_timeout_while(heard, PATIENCE, |heard| !holds(heard)).unwrap();
         assert!(!timeout.timed_out(), "no {what}; heard {heard:?}");
     }
 
-    /// Everything that was told of readiness.
+    /// All readiness reports.
     pub(crate) fn said_ready(&self) -> Vec<bool> {
         let heard = self.heard.lock().unwrap();
         let said = heard.events.iter().filter_map(|event| match event {
@@ -139,7 +139,7 @@ impl Host {
         said.collect()
     }
 
-    /// The containers that were told to listen.
+    /// The containers reported as listening.
     pub(crate) fn listening(&self) -> Vec<String> {
         let heard = self.heard.lock().unwrap();
         let told = heard.events.iter().filter_map(|event| match event {
@@ -149,7 +149,7 @@ impl Host {
         told.collect()
     }
 
-    /// What the one container uses, from the last `Stats`, which is taken out.
+    /// The only container's usage, from the last `Stats`, which is taken out.
     fn take_usage(&self) -> Usage {
         let mut heard = self.heard.lock().unwrap();
         let usage = heard.events.iter().rev().find_map(|event| match event {
@@ -224,7 +224,7 @@ impl World {
         self.wait_for_log_times(id, stream, words, 1);
     }
 
-    /// Waits until a container has said this so many times.
+    /// Waits until a container has said these words repeatedly.
     pub(crate) fn wait_for_log_times(&self, id: &ContainerId, stream: LogStreamName, words: &str, times: usize) {
         self.host.wait_until(&format!("{words:?} in the log of {id}"), |heard| {
             let said = heard.logs.get(&(id.clone(), stream));
@@ -262,7 +262,7 @@ impl World {
         self.runtime.command(command);
     }
 
-    /// What the one container uses now.
+    /// The only container's current usage.
     pub(crate) fn usage(&self) -> Usage {
         self.send(RuntimeCommand::Stats);
         self.host.take_usage()
@@ -374,7 +374,7 @@ pub(crate) fn sandbox() -> Sandbox {
     Sandbox { hostname: "web-0".to_owned(), ..Sandbox::new(RuntimeKind::Wasm, POD.into(), ADDRESS) }
 }
 
-/// Waits for what needs no socket.
+/// Runs a future that needs no socket.
 #[track_caller]
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();

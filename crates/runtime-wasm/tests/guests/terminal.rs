@@ -24,7 +24,7 @@ fn session(world: &World, kind: SessionKind) -> Client {
     Client { session, seen: String::new() }
 }
 
-/// Somebody who types and looks.
+/// A client at the terminal.
 struct Client {
     session: Session,
     seen: String,
@@ -35,7 +35,7 @@ impl Client {
         block_on(self.session.stdin.as_mut().unwrap().write_all(keys.as_bytes())).unwrap();
     }
 
-    /// Looks until this is to be read, and forgets what came before.
+    /// Reads until these words appear, and drops the earlier output.
     #[track_caller]
     fn sees(&mut self, words: &str) {
         while !self.seen.contains(words) {

@@ -85,7 +85,7 @@ fn begin(world: &World, path: &str) -> ByteStream {
     stream
 }
 
-/// Has so many instances spin, one after another: who asks before one does may share it, and waits for ever.
+/// Makes instances spin one after another. A request sent earlier could share a spinning instance and wait for ever.
 fn spin(world: &World, id: &ContainerId, instances: usize) -> Vec<ByteStream> {
     let begun = |times| {
         let spinning = begin(world, "/spin");
@@ -315,7 +315,7 @@ fn the_fuel_of_a_service_is_counted_and_ends() {
     assert!(one > 0);
     assert_eq!(get(&world, "/count").0, 200);
     assert!(used() > one);
-    // Whether there is still somebody who answers is not said.
+    // The request may or may not get an answer.
     exchange_over(world.open(8080).unwrap(), &request("/spin"));
     let exit = world.exit(&id);
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("FuelExhausted")));

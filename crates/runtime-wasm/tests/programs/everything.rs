@@ -1,4 +1,4 @@
-//! A program that uses what the standard library makes of WASI 0.1, and says what it found. The first folder is given, the second its own.
+//! Exercises the standard library on WASI 0.1 and prints the results. The first folder is given, the second its own.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};

@@ -1,10 +1,10 @@
-//! A program that uses what the standard library makes of sockets, and says what it found. Its arguments say what to do.
+//! Exercises the standard library's sockets and prints the results. The arguments choose the task.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
-/// Prints, and leaves it as the last word of the container.
+/// Prints, and leaves it as the termination message of the container.
 macro_rules! say {
     ($($words:tt)*) => {
         let words = format!($($words)*);
@@ -36,7 +36,7 @@ fn main() {
     }
 }
 
-/// Answers each line with who sent it.
+/// Answers each line with its sender.
 fn serve(address: &str) -> std::io::Result<()> {
     let listener = TcpListener::bind(address)?;
     say!("listening at {}", listener.local_addr()?);
@@ -45,7 +45,7 @@ fn serve(address: &str) -> std::io::Result<()> {
         let mut line = String::new();
         BufReader::new(&stream).read_line(&mut line)?;
         let answer = format!("{} heard {:?} from {}\n", std::env::var("HOSTNAME").unwrap(), line.trim(), peer.ip());
-        // Who only looks whether somebody listens takes no answer.
+        // A client that only probes the port reads no answer.
         let _ = stream.write_all(answer.as_bytes());
     }
 }
@@ -60,7 +60,7 @@ fn hold(address: &str) -> std::io::Result<()> {
     }
 }
 
-/// Gives so many bytes to the first who comes, and says how many it was sent.
+/// Sends `count` bytes to the first client, and prints how many it received.
 fn pour(address: &str, count: usize) -> std::io::Result<()> {
     let listener = TcpListener::bind(address)?;
     say!("listening at {}", listener.local_addr()?);
@@ -84,7 +84,7 @@ fn ask(to: &str, question: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Asks again while there is nobody.
+/// Retries until a server listens.
 fn insist(to: &str, question: &str) -> std::io::Result<()> {
     while ask(to, question).is_err() {
         std::thread::sleep(Duration::from_millis(50));
@@ -92,7 +92,7 @@ fn insist(to: &str, question: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Opens so many connections, and keeps them.
+/// Opens `count` connections, and keeps them.
 fn take(to: &str, count: usize) -> std::io::Result<()> {
     let mut kept = Vec::new();
     for _ in 0..count {
@@ -142,7 +142,7 @@ fn udp_insist(to: &str, question: &str) -> std::io::Result<()> {
     socket.set_nonblocking(true)?;
     let mut buffer = vec![0; 1_000];
     loop {
-        // Nobody may have the name yet.
+        // The name may not resolve yet.
         let _ = socket.send_to(question.as_bytes(), to);
         std::thread::sleep(Duration::from_millis(50));
         if let Ok((length, _)) = socket.recv_from(&mut buffer) {

@@ -86,7 +86,7 @@ impl OutputStream for Out {
         writer.write(bytes).map_err(failed)
     }
 
-    /// What was written goes on by itself.
+    /// Written bytes drain without a flush.
     fn flush(&mut self) -> StreamResult<()> {
         self.lock().room().map(drop).map_err(failed)
     }

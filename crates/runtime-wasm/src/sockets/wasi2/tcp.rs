@@ -13,7 +13,7 @@ use super::streams::{In, Out};
 use super::{Waiting, family, family_of, handle, now, own, taken, told};
 use crate::sockets::{Accepting, Fault, Sockets, TcpSocket};
 
-/// A socket as 0.2 has it: what takes time is started and finished by two calls.
+/// A socket as 0.2 has it: a slow operation is started and finished by two calls.
 struct Socket {
     tcp: TcpSocket,
     underway: Option<Underway>,

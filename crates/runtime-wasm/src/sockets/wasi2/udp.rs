@@ -232,7 +232,7 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
             };
             match to.and_then(|to| stream.port.send(data.into(), to)) {
                 Ok(()) => sent += 1,
-                // What was sent before it is told first.
+                // Report the datagrams sent before the error first.
                 Err(_) if sent > 0 => break,
                 Err(fault) => return Err(fault.into()),
             }

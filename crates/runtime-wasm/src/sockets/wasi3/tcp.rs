@@ -32,7 +32,7 @@ struct Arriving<T> {
     sockets: for<'a> fn(&'a mut T) -> Sockets<'a>,
 }
 
-/// What is waited for unless the guest takes its question back.
+/// Stays pending unless the guest cancels its call.
 fn unless_taken_back(finish: bool) -> Poll<wasmtime::Result<StreamResult>> {
     if finish { Poll::Ready(Ok(StreamResult::Cancelled)) } else { Poll::Pending }
 }
@@ -62,7 +62,7 @@ impl<T: 'static> StreamProducer<T> for Arriving<T> {
                     destination.set_buffer(Some(whole(&sockets.table.push(socket)?)));
                     return Poll::Ready(Ok(StreamResult::Completed));
                 }
-                // A stream of sockets cannot say that there are too many: who comes is turned away.
+                // A stream of sockets cannot say that there are too many: the new client is turned away.
                 Poll::Ready(Err(_)) => self.accepting.refuse(),
                 Poll::Pending => return unless_taken_back(finish),
             }
@@ -72,7 +72,7 @@ impl<T: 'static> StreamProducer<T> for Arriving<T> {
 
 type Told = oneshot::Sender<Result<(), ErrorCode>>;
 
-/// What comes on a connection; and who is told how it ended.
+/// The receiving half of a connection, with the channel for its final result.
 struct Incoming(Option<(Reader, Told)>);
 
 impl Incoming {
@@ -123,7 +123,7 @@ impl<T: 'static> StreamProducer<T> for Incoming {
     }
 }
 
-/// Where what a guest sends goes. Its end is the connection's.
+/// The sending half of a connection. Its end is the connection's.
 struct Outgoing(Option<(Writer, Told)>);
 
 impl Outgoing {

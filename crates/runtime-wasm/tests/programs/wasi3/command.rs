@@ -1,4 +1,4 @@
-//! A command of WASI 0.3. Its arguments say what to do.
+//! A command of WASI 0.3. The arguments choose the task.
 
 use wasi3::say;
 use wasip3::cli::terminal_stdout::get_terminal_stdout;
@@ -77,7 +77,7 @@ async fn address_of(name: &str, port: u16) -> IpSocketAddress {
     }
 }
 
-/// Gives back what comes on each connection, two at a time.
+/// Echoes each connection, two at a time.
 async fn serve(port: u16) {
     let socket = TcpSocket::create(IpAddressFamily::Ipv4).unwrap();
     socket.bind(at((0, 0, 0, 0), port)).unwrap();

@@ -1,8 +1,8 @@
-//! What both guests do.
+//! The code that both guests share.
 
 use wasip3::{wit_bindgen, wit_stream};
 
-/// What the pod is to its program.
+/// The bindings of `coracle:pod/lifecycle`.
 pub mod pod {
     wasip3::wit_bindgen::generate!({
         path: "../../../../../wit/lifecycle-0.3.wit",

@@ -1,4 +1,4 @@
-//! A service of WASI 0.3. The path says what to do.
+//! A service of WASI 0.3. The path chooses the task.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
