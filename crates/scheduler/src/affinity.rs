@@ -1,4 +1,4 @@
-//! What must be known of all nodes before one pod can be filtered and scored: how its kin are spread, and who attracts or repels it.
+//! The cluster-wide inputs for filtering and scoring one pod: topology spread, affinity and anti-affinity.
 //!
 //! Worked out once a pod, and only as far as some term or constraint asks for it.
 
@@ -28,7 +28,7 @@ impl SpreadCounts {
     }
 }
 
-/// What the cluster means to one pod.
+/// The spread and affinities of the cluster, as they affect one pod.
 #[derive(Debug, Default)]
 pub(crate) struct Surroundings {
     /// For each of the pod's constraints, in order.
@@ -39,7 +39,7 @@ pub(crate) struct Surroundings {
     pub(crate) repelled: BTreeSet<Place>,
     /// For each of the pod's required terms, the places with a pod that matches.
     pub(crate) attracted: Vec<BTreeSet<String>>,
-    /// Nobody matches, and the pod itself does: the first of a group that keeps together.
+    /// No other pod matches, and the pod itself does: the first of a group that keeps together.
     pub(crate) is_first_of_group: bool,
     /// How much each place is preferred.
     pub(crate) preferred: BTreeMap<Place, i64>,

@@ -1,4 +1,4 @@
-//! The nodes with what their pods take of them, kept up to date change by change.
+//! The nodes with their pods' requests, kept up to date change by change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::pod_info::PodInfo;
 use crate::resources::Resources;
 use crate::terms::{Labels, Taint, items};
 
-/// What a node is, apart from its pods.
+/// A node's properties, without its pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeSpec {
     pub(crate) labels: Labels,
@@ -79,7 +79,7 @@ pub(crate) struct ClusterView {
     nodes: BTreeMap<Arc<str>, Node>,
     /// Pods by key, with their node, which may not be there (yet).
     placed: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
-    /// Those whose terms other pods must respect.
+    /// The pods whose terms other pods must respect.
     with_terms: BTreeSet<ObjectKey>,
     /// Pods that wait for victims to leave a node, which is kept for them.
     nominated: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
@@ -134,7 +134,7 @@ impl ClusterView {
         };
     }
 
-    /// Sets what a node is; whether that is news.
+    /// Sets a node's properties, and returns whether they changed.
     pub(crate) fn set_node(&mut self, name: &Arc<str>, spec: NodeSpec) -> bool {
         if let Some(node) = self.nodes.get_mut(name) {
             let changed = node.spec != spec;

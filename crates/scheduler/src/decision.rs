@@ -1,4 +1,4 @@
-//! What the scheduler decides, and how a decision is reported: events and the pod's condition.
+//! The scheduler's decisions and their reports: events and the pod's condition.
 
 use coracle_api::events::EventType;
 use coracle_api::{Fields, ObjectKey, Uid};
@@ -17,7 +17,7 @@ pub struct Victim {
     pub uid: Uid,
 }
 
-/// What to do with a pod. Each must be answered with [`crate::Scheduler::settled`].
+/// A decision about a pod. Each must be answered with [`crate::Scheduler::settled`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Bind it. Until that is refused, the scheduler counts it as placed.
@@ -44,7 +44,7 @@ pub enum Decision {
     },
 }
 
-/// What is read of a pod whose status is written.
+/// The fields to read of a pod before writing its status.
 const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
 
 impl Decision {

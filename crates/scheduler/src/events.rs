@@ -1,8 +1,8 @@
-//! Events in the form of `events.k8s.io`: with the time at which they happened, what was being done, and who else was concerned.
+//! Events in the form of `events.k8s.io`: with an event time, an action and a related object.
 //!
 //! An Event that happens again to the same state of an object is counted in its `series`; after the object changed it is another Event. The
-//! series is written when it begins, every half hour and at its end, not at each repetition. A [`SeriesRecorder`] answers with what to write;
-//! it writes nothing and reads no clock. The rules are those of client-go's recorder (`k8s.io/client-go/tools/events`).
+//! series is written when it begins, every half hour and at its end, not at each repetition. A [`SeriesRecorder`] returns the writes; it
+//! writes nothing and reads no clock. The rules are those of client-go's recorder (`k8s.io/client-go/tools/events`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,35 +13,35 @@ use coracle_api::{ObjectKey, Revision, Uid};
 use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
 use serde_json::{Value, json};
 
-/// A series without a repetition for so long is over.
+/// A series without a repetition for this long is over.
 const FINISHED_AFTER: Duration = Duration::from_mins(6);
-/// How often a series that goes on is written: an Event that nobody writes is gone after an hour.
+/// The interval between writes of an ongoing series. An Event expires an hour after its last write.
 const WRITTEN_EVERY: Duration = Duration::from_mins(30);
 /// How many Events are remembered: a pod that cannot be placed has one.
 const REMEMBERED_MAX: usize = 4096;
 /// The longest message, in bytes, as the API server has it.
 const MESSAGE_MAX: usize = 1024;
 
-/// Something that the scheduler did, or could not do.
+/// An action or failure of the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchedulerEvent {
     /// The pod that it is about.
     pub pod: ObjectKey,
     /// Its uid.
     pub uid: Uid,
-    /// Another pod that it has to do with: the one that another makes room for.
+    /// The related pod: the preemptor of a victim.
     pub related: Option<(ObjectKey, Uid)>,
     /// Normal or warning.
     pub event_type: EventType,
-    /// What came of it, in one CamelCase word.
+    /// The outcome, in one CamelCase word.
     pub reason: &'static str,
-    /// What was being done, in one CamelCase word.
+    /// The action, in one CamelCase word.
     pub action: &'static str,
     /// A sentence for people.
     pub message: String,
 }
 
-/// What a repetition has in common with the first time; the message may differ.
+/// The fields that identify a repetition. The message may differ.
 type Identity = (ObjectKey, Uid, Revision, Option<Uid>, EventType, &'static str, &'static str);
 
 #[derive(Debug)]
@@ -53,7 +53,7 @@ struct Known {
     written: (u64, Instant),
 }
 
-/// Turns what happened into writes of Events. What it remembers is bounded, and may be lost without harm.
+/// Turns occurrences into writes of Events. Its state is bounded, and may be lost without harm.
 #[derive(Debug, Default)]
 pub struct SeriesRecorder {
     known: BTreeMap<Identity, Known>,
@@ -62,7 +62,7 @@ pub struct SeriesRecorder {
 }
 
 impl SeriesRecorder {
-    /// Decides what to write for an Event of `instance` of `component`; `revision` is the state of the pod that it is about.
+    /// Decides the write for an Event of `instance` of `component`; `revision` is the state of the pod that it is about.
     pub fn record(
         &mut self,
         (component, instance): (&str, &str),
@@ -93,7 +93,7 @@ impl SeriesRecorder {
         Some(EventWrite::Create { namespace: pod.namespace.to_string(), object })
     }
 
-    /// Writes what is not written yet of series that are over.
+    /// Writes the final counts of finished series.
     pub fn finish(&mut self, now: Instant) -> Vec<EventWrite> {
         let mut writes = Vec::new();
         while let Some(identity) = self.ends.pop(now) {
@@ -187,7 +187,7 @@ mod tests {
         }
     }
 
-    /// What is written: `create` or the count.
+    /// Describes a write: `create` or the count.
     fn told(write: &EventWrite) -> String {
         match write {
             EventWrite::Create { .. } => "create".into(),

@@ -1,7 +1,7 @@
 //! Pod placement: filter, score and decide, purely.
 //!
-//! A [`Scheduler`] is told of changes, keeps what nodes have left, and returns [`Decision`]s; it reads no clock and writes nothing.
-//! Whoever carries a decision out tells it what came of that. All it knows may be lost: it is built again from a view.
+//! A [`Scheduler`] observes changes, tracks the free resources of nodes, and returns [`Decision`]s. It reads no clock and writes
+//! nothing. The engine executes each decision and reports the result. A view suffices to rebuild all its state.
 
 mod affinity;
 mod cluster_view;

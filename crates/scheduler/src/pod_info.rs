@@ -1,4 +1,4 @@
-//! What the scheduler knows of a pod: read once, when the pod changes.
+//! The scheduler's view of a pod: read once, when the pod changes.
 
 use coracle_api::{Fields, Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
@@ -60,7 +60,7 @@ pub(crate) struct PodInfo {
     pub(crate) spread: Vec<Spread>,
 }
 
-/// What of a container does not say where it may run.
+/// Skips the container fields that do not affect placement.
 const CONTAINERS: Fields = Fields::Except(&[
     ("args", Fields::Nothing),
     ("command", Fields::Nothing),
@@ -74,7 +74,7 @@ const CONTAINERS: Fields = Fields::Except(&[
     ("volumeMounts", Fields::Nothing),
 ]);
 
-/// What is read of a pod: every pod that is created is read, and most of its text is of no interest here.
+/// The fields to read of a pod: every pod that is created is read, and most of its text is of no interest here.
 pub(crate) const FIELDS: Fields = Fields::Only(&[
     (
         "spec",

@@ -17,7 +17,7 @@ use crate::reasons::{self, Refusal, summary};
 /// How many nodes are tried: Kubernetes tries a tenth of them, at least this many; here a step is bounded.
 const CANDIDATES_MAX: usize = 100;
 
-/// What came of looking for victims.
+/// The result of a search for victims.
 #[derive(Debug)]
 pub(crate) enum Preemption {
     /// These must go from this node.

@@ -10,7 +10,7 @@ use coracle_base::{DelayQueue, Instant};
 /// The first wait after a failure, and the longest.
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// How long a pod is put aside at most, in case what would have helped it went unnoticed.
+/// How long a pod is put aside at most, in case a helpful change went unnoticed.
 const ASIDE_MAX: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Takes a pod in, or takes note that it changed: what failed before may work now.
+    /// Adds a pod, or retries a changed one.
     pub(crate) fn add(&mut self, key: &ObjectKey, priority: i64, now: Instant) {
         match self.entries.get_mut(key) {
             None => {
@@ -109,7 +109,7 @@ impl Queue {
         self.wake(key, now);
     }
 
-    /// Something changed that may help any pod.
+    /// Retries all pods after a change that may help any of them.
     pub(crate) fn wake_all(&mut self, now: Instant) {
         let waits = |entry: &Entry| matches!(entry.place, Place::Aside | Place::Deciding { .. });
         let keys: Vec<ObjectKey> =

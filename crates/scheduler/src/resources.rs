@@ -1,11 +1,11 @@
-//! Amounts of what nodes have and pods ask for.
+//! Amounts of resources, for node capacities and pod requests.
 
 use std::collections::BTreeMap;
 
 use coracle_api::Quantity;
 use serde_json::Value;
 
-/// What a container without a request counts as when nodes are compared: 100m and 200Mi, as in Kubernetes.
+/// The requests that scoring assumes for a container without any: 100m and 200Mi, as in Kubernetes.
 const DEFAULT_MILLI_CPU: i64 = 100;
 const DEFAULT_MEMORY: i64 = 200 << 20;
 /// Resources of this domain are settings of a pod's runtime, not something a node runs out of.
@@ -80,8 +80,8 @@ impl Resources {
     }
 }
 
-/// What a pod asks for: all its containers together, or the most that its init containers need at once; in place of these what
-/// `spec.resources` asks for; and its overhead.
+/// A pod's requests: the sum of its containers or the peak of its init containers, plus its overhead. `spec.resources`
+/// overrides the containers.
 pub(crate) fn requests_of(pod: &Value) -> Resources {
     total(pod, Resources::of)
 }

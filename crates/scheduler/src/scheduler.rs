@@ -24,9 +24,9 @@ use crate::score::scores;
 
 /// The pods with this `schedulerName` are ours.
 const NAME: &str = "default-scheduler";
-/// With fewer nodes than this all are looked at, with more a share of them, but at least this many that fit.
+/// The scheduler checks all nodes of a smaller cluster. In a larger one it samples, until at least this many fit.
 const SAMPLE_MIN: usize = 100;
-/// What placement depends on, in the order in which a resync looks at it.
+/// The resources that placement depends on, in the order of a resync.
 const WATCHED: [GroupResource; 3] = [NAMESPACES, NODES, PODS];
 /// How many objects of a resync are looked at in one call: it stays under a millisecond.
 const OBJECTS_PER_SLICE: usize = 64;
@@ -41,11 +41,11 @@ pub struct Scheduler {
     pods: BTreeMap<ObjectKey, Arc<PodInfo>>,
     /// Bindings that are being carried out, with their nodes.
     assumed: BTreeMap<ObjectKey, (Arc<PodInfo>, Arc<str>)>,
-    /// What of a resync is still to be looked at: before its end nothing is placed, because what is placed already is not known.
+    /// The remainder of a resync. The scheduler places nothing until it knows all existing placements.
     sweep: Sweep,
     /// Where the next pod begins to look, so that a sample is not always of the same nodes.
     next_node: usize,
-    /// The latest time it was told: for what is queued between calls.
+    /// The latest known time, for pods that are queued between calls.
     now: Instant,
 }
 
@@ -55,7 +55,7 @@ impl Scheduler {
         Self::default()
     }
 
-    /// Forgets everything and begins with what there is: what a new leader does. [`Self::schedule`] looks at it, a slice at a time.
+    /// Drops all state, as a new leader must. [`Self::schedule`] rebuilds it one slice at a time.
     pub fn resync(&mut self) {
         let (sweep, now) = (Sweep::of(WATCHED), self.now);
         *self = Self { sweep, now, ..Self::default() };
@@ -104,7 +104,7 @@ impl Scheduler {
         decisions
     }
 
-    /// Decides on a pod. If that panics, the pod is put aside, and what is known of the cluster is made anew.
+    /// Decides on a pod. After a panic the scheduler sets the pod aside and rebuilds its state.
     fn attempt(&mut self, pod: &Arc<PodInfo>, decide: impl FnOnce(&mut Self) -> Decision) -> Decision {
         caught(|| decide(self)).unwrap_or_else(|panic| {
             tracing::error!(pod = %pod.key, panic, "the scheduler panicked on a pod, and puts it aside");
@@ -275,7 +275,7 @@ impl Scheduler {
     }
 }
 
-/// Reads what placement needs of an object. One whose reading panics counts as absent: nothing was changed by then.
+/// Reads the fields of an object that placement needs. One whose reading panics counts as absent: nothing was changed by then.
 fn read<T>(object: &Object, read: impl FnOnce() -> Option<T>) -> Option<T> {
     caught(read).unwrap_or_else(|panic| {
         tracing::error!(key = %object.key(), panic, "the scheduler cannot read an object, and goes on without it");

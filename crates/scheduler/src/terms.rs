@@ -105,7 +105,7 @@ impl Taint {
 pub(crate) struct PodTerm {
     selector: LabelSelector,
     namespaces: Vec<String>,
-    /// Of namespaces' labels; `None` where the term has none.
+    /// The selector of namespaces' labels; `None` where the term has none.
     namespace_selector: Option<LabelSelector>,
     pub(crate) topology_key: String,
 }

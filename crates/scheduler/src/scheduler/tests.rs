@@ -89,7 +89,7 @@ impl Cluster {
         self.write(Write::Delete { key: pod_key(name) });
     }
 
-    /// Schedules and carries out what is decided, a line each.
+    /// Schedules and carries out the decisions, a line each.
     fn schedule(&mut self) -> Vec<String> {
         let view = self.store.view();
         let decisions = self.scheduler.schedule(&view, self.now, &mut self.rng, 10_000);
@@ -291,7 +291,7 @@ fn the_more_important_pod_goes_first_and_takes_the_place_of_the_least_important(
     assert_eq!(c.schedule(), ["mid -> a", "low -> a"]);
     c.cpu("high", "2", json!({"priority": 10}));
     assert_eq!(c.schedule(), ["high waits for a without low"]);
-    // What the victim leaves is kept: a less important pod does not slip in.
+    // The victim's room stays reserved: a less important pod does not slip in.
     c.delete("low");
     c.cpu("sneaky", "1", json!({"priority": 2}));
     c.now = c.now.after(Duration::from_millis(10));
