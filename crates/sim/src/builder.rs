@@ -1,4 +1,4 @@
-//! A cluster to be set up: how many of what, drawn from which seed.
+//! The builder of a simulated cluster: its sizes and its seed.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// A cluster of so many members with the settings of production.
+    /// A cluster of this many members with the settings of production.
     #[track_caller]
     pub(crate) fn new(members: usize) -> Self {
         assert!(members > 0, "a cluster has members");
@@ -54,19 +54,19 @@ impl Builder {
         }
     }
 
-    /// So many nodes of four cores, `node-1` and on: their pods follow the scripts.
+    /// Adds nodes of four cores, `node-1` and on: their pods follow the scripts.
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// So many large nodes, `fake-0` and on.
+    /// Adds large fake nodes, `fake-0` and on.
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
         self.fake_nodes = nodes;
         self
     }
 
-    /// What everything is drawn from: equal seeds give equal runs.
+    /// The seed of all draws: equal seeds give equal runs.
     pub fn seed(mut self, seed: u64) -> Self {
         self.settings.seed = seed;
         self
@@ -86,19 +86,19 @@ impl Builder {
         self
     }
 
-    /// A snapshot is made whenever the log has grown by so many bytes.
+    /// A snapshot is made whenever the log has grown by this many bytes.
     pub fn snapshot_after(mut self, bytes: usize) -> Self {
         self.settings.snapshot_after = bytes;
         self
     }
 
-    /// So many entries stay in the log behind a snapshot.
+    /// This many entries stay in the log behind a snapshot.
     pub fn tail(mut self, entries: u64) -> Self {
         self.settings.tail = entries;
         self
     }
 
-    /// How long the members keep what watchers are told: below it a watch is 410.
+    /// The duration of the watch window. An older watch gets 410.
     pub fn window(mut self, window: Duration) -> Self {
         self.settings.store.window = window;
         self
@@ -122,7 +122,7 @@ impl Builder {
         self
     }
 
-    /// Something is deliberately wrong.
+    /// Injects a deliberate fault into the driver.
     pub fn mutation(mut self, mutation: Option<Mutation>) -> Self {
         self.settings.mutation = mutation;
         self
@@ -153,7 +153,7 @@ impl Builder {
         for index in 1..=self.nodes {
             let mut config = NodeConfig::new(format!("node-{index}"));
             config.capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
-            // Nobody can attach to what is simulated.
+            // Clients cannot attach to simulated containers.
             config.runtimes.values_mut().for_each(|runtime| {
                 runtime.features.retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));
             });

@@ -1,4 +1,4 @@
-//! A cluster in a test: what a test says to it, and how long it lets it run.
+//! A cluster in a test: its commands, and the ways to advance its time.
 
 use std::fmt;
 use std::time::Duration;
@@ -25,14 +25,14 @@ const CLIENT_PATIENCE: Duration = Duration::from_secs(12);
 /// How long a cluster has to converge.
 const CONVERGE_MAX: Duration = Duration::from_hours(2);
 
-/// What happens to the dependents of what is deleted.
+/// The effect of a deletion on dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// They go afterwards.
+    /// The dependents go afterwards.
     Background,
-    /// They go first.
+    /// The dependents go first.
     Foreground,
-    /// They stay, without an owner.
+    /// The dependents stay, without an owner.
     Orphan,
 }
 
@@ -57,7 +57,7 @@ impl TestCluster {
         Self { world, replay }
     }
 
-    /// A cluster of so many members, all of them voters.
+    /// A cluster of this many members, all of them voters.
     ///
     /// # Panics
     ///
@@ -69,8 +69,7 @@ impl TestCluster {
 
     // Time.
 
-    /// Lets everything that is under way come to its end; what is left waits for time to pass. This takes the milliseconds
-    /// that disks and the network take.
+    /// Completes all work in flight, so that only timers remain. This takes the milliseconds that disks and the network take.
     #[track_caller]
     pub fn settle(&mut self) {
         let start = self.world.steps;
@@ -81,14 +80,14 @@ impl TestCluster {
         }
     }
 
-    /// Lets time pass, and what it brings about come to its end.
+    /// Advances time, and completes the resulting work.
     #[track_caller]
     pub fn advance(&mut self, duration: Duration) {
         self.run_for(duration);
         self.settle();
     }
 
-    /// Lets time pass, and stops in the middle of whatever is going on.
+    /// Advances time, and stops with work still in flight.
     #[track_caller]
     pub fn run_for(&mut self, duration: Duration) {
         let (start, until) = (self.world.steps, self.world.now.mono + duration);
@@ -98,7 +97,7 @@ impl TestCluster {
         self.world.pass_to(until);
     }
 
-    /// Lets so many events happen, and stops in the middle of whatever is going on.
+    /// Runs a number of events, and stops with work still in flight.
     pub fn advance_events(&mut self, events: u64) {
         for _ in 0..events {
             let Some(due) = self.world.next_due() else { break };
@@ -130,8 +129,7 @@ impl TestCluster {
         }
     }
 
-    /// Goes on until every Deployment is as it should be, nothing is being deleted and nothing has been written for a while; then
-    /// what must hold at rest is looked at.
+    /// Runs until every Deployment is complete, no deletion is pending and writes have stopped. Then checks the invariants at rest.
     ///
     /// # Panics
     ///
@@ -167,9 +165,9 @@ impl TestCluster {
 
     // Requests.
 
-    /// Applies objects: YAML as `kubectl apply --server-side` does, or lines as `deployment/web replicas=3 image=x` where an
-    /// object that is there is changed by what the line names; or a `pod`. Waits only until the names of a
-    /// CustomResourceDefinition are accepted or refused.
+    /// Applies YAML as `kubectl apply --server-side` does, a `pod`, or lines such as `deployment/web replicas=3 image=x`. A
+    /// line changes only the named fields of an existing object. Waits only until the names of a CustomResourceDefinition
+    /// are accepted or refused.
     ///
     /// # Panics
     ///
@@ -245,7 +243,7 @@ impl TestCluster {
         }
     }
 
-    /// Makes a request and does not wait; what becomes of it is in [`Self::history`].
+    /// Makes a request and does not wait; its outcome is in [`Self::history`].
     pub fn submit(&mut self, request: Request) -> Ticket {
         self.submit_to(0, request, None)
     }
@@ -288,8 +286,8 @@ impl TestCluster {
         }
     }
 
-    /// A client follows a resource from now on, in one namespace or in all: a list, then watches one after the other, each through
-    /// any member. It must hear of every change once.
+    /// A client follows a resource from now on, in one namespace or in all. It lists, then runs watches one after the other, each
+    /// through any member. It must hear of every change once.
     #[track_caller]
     pub fn follow(&mut self, resource: &str, namespace: Option<&str>) {
         let resource = manifest::resource(self.view(), resource);
@@ -298,7 +296,7 @@ impl TestCluster {
         self.world.follow(&resource, manifest::path(&everywhere, &key), namespace.map(ToOwned::to_owned));
     }
 
-    /// Lets time pass until who follows something has heard of everything that has happened up to now.
+    /// Runs until every watching client has received all changes so far.
     ///
     /// # Panics
     ///
@@ -321,7 +319,7 @@ impl TestCluster {
         &self.world.history
     }
 
-    /// The state, as everybody reads it; while the member is down, as it last was.
+    /// The current state; while the member is down, as it last was.
     pub fn view(&self) -> &View {
         self.world.view()
     }
@@ -342,17 +340,17 @@ impl TestCluster {
 
     // Faults.
 
-    /// Kills the first member's process: what its disk had not written may be lost, requests under way have no known outcome.
+    /// Kills the first member's process: unsynced writes may be lost, requests under way have no known outcome.
     pub fn crash_member(&mut self) {
         self.world.crash_member(0);
     }
 
-    /// Starts it again, from what its disk holds.
+    /// Restarts it from its disk.
     pub fn restart_member(&mut self) {
         self.world.start_member(0);
     }
 
-    /// The node loses its power: agent, containers, and what its disk had not written.
+    /// The node loses its power: agent, containers, and unsynced writes.
     #[track_caller]
     pub fn kill_node(&mut self, node: &str) {
         self.world.totals.add(Class::NodeFaults, 1);
@@ -380,7 +378,7 @@ impl TestCluster {
         self.world.cut_node(node);
     }
 
-    /// They hear each other again.
+    /// Reconnects the node and the API server.
     #[track_caller]
     pub fn heal_node(&mut self, node: &str) {
         self.world.heal_node(node);
@@ -417,7 +415,7 @@ impl TestCluster {
         Rng::seeded(self.world.seed() ^ 0x5eed_0f7e_5700)
     }
 
-    // What tests look at.
+    // Compares the answer to a question with the expected text.
 
     /// Compares a text about the cluster: `pod/web timeline` (starts and ends of its containers), `pod/web states` (its
     /// status whenever it changed), `pod/web events`, `deployment/web conditions`, `deployment/web pods`, or `pods`.
@@ -430,7 +428,7 @@ impl TestCluster {
     ///
     /// # Panics
     ///
-    /// When nobody knows what is meant.
+    /// When the question is unknown.
     #[track_caller]
     pub fn show(&self, question: &str) -> String {
         let (object, what) = question.rsplit_once(' ').unwrap_or(("", question));
@@ -450,7 +448,7 @@ impl TestCluster {
         }
     }
 
-    /// What a pod's container that started last has written, to both of its outputs.
+    /// Both outputs of the pod's most recently started container.
     fn logs(&self, pod: &ObjectKey) -> String {
         let run = self.world.timelines.pod(pod).and_then(|timeline| timeline.runs.last());
         let seat = run.and_then(|run| self.world.seats.get(&run.node));

@@ -1,4 +1,4 @@
-//! A disk that takes its time, and loses what it has not written when the power goes.
+//! A disk that takes its time, and loses unsynced writes when the power goes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,14 +23,14 @@ pub(crate) struct Disk {
     /// How many times as long it takes, and until when.
     slow: (u32, Instant),
     mutation: Option<Mutation>,
-    /// What a disk that lies still has to write.
+    /// The batches that a lying disk has not really written.
     cached: VecDeque<WalBatch>,
     /// The term before the one that the log has.
     earlier_term: u64,
     log: Option<Restored>,
     /// The snapshots that are complete, by index: the newest and the one before.
     snapshots: Vec<(u64, Vec<u8>)>,
-    /// What is handed over and not durable yet, in order.
+    /// The batches that are not durable yet, in order.
     pending: VecDeque<(PersistId, WalBatch)>,
     /// When the last of them is.
     busy_until: Instant,
@@ -66,7 +66,7 @@ impl Disk {
         }
     }
 
-    /// Everything takes so many times as long until then.
+    /// Slows every operation by `factor` until `until`.
     pub(crate) fn slow_down(&mut self, factor: u32, until: Instant) {
         self.slow = (factor, until);
     }
@@ -121,7 +121,7 @@ impl Disk {
         self.snapshots.iter().find(|(kept, _)| *kept == index).map(|(_, bytes)| bytes.clone())
     }
 
-    /// The power goes: of what was on its way some is written, in order. The batch that was being written then is torn, and a log
+    /// Cuts the power. Some prefix of the pending batches is written. The batch that was being written then is torn, and a log
     /// takes it for not there; those behind it are lost. Returns how many are gone, the torn one among them.
     pub(crate) fn crash(&mut self, rng: &mut Rng) -> u64 {
         if !self.cached.is_empty() {
@@ -143,7 +143,7 @@ impl Disk {
         lost
     }
 
-    /// What a member that starts finds: the state of the last snapshot, and the log.
+    /// The stored state for a start: the state of the last snapshot, and the log.
     pub(crate) fn restored(&self, options: &StoreOptions) -> Option<(Option<Store>, Restored)> {
         let log = self.log.clone()?;
         let index = log.snapshot.mark.index;

@@ -1,4 +1,4 @@
-//! What the test asked for and what it was told: the base of every statement about acknowledged writes.
+//! The test's requests and their answers: the base of every statement about acknowledged writes.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::linearizability::{Action, Operation, is_linearizable};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(crate) u64);
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     /// It is on its way.
     Pending,
-    /// It was answered with a success: what it wrote must never be lost.
+    /// It was answered with a success: its write must never be lost.
     Acknowledged(Response),
     /// It was answered with a failure: it wrote nothing.
     Refused(Status),
@@ -36,15 +36,15 @@ pub struct Record {
     pub method: Method,
     /// The path.
     pub path: String,
-    /// What became of it.
+    /// The request's outcome.
     pub outcome: Outcome,
     /// When it ended.
     pub ended: Option<Instant>,
-    /// What it did to a register, if it was about one.
+    /// Its access to a register, if any.
     pub(crate) register: Option<(String, Access)>,
 }
 
-/// What a request does to a register.
+/// A request's access to a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Put(u64),
@@ -53,7 +53,7 @@ pub(crate) enum Access {
 }
 
 impl Record {
-    /// What it means for its register; nothing where it certainly did nothing.
+    /// Its operation on its register; `None` if it certainly had no effect.
     fn operation(&self) -> Option<Operation> {
         let (_, access) = self.register.as_ref()?;
         let written = match access {
@@ -65,7 +65,7 @@ impl Record {
             (Outcome::Acknowledged(_), Some(value)) => (self.ended, Action::Write(value)),
             (Outcome::Pending | Outcome::Unknown, Some(value)) => (None, Action::Write(value)),
             (Outcome::Acknowledged(response), None) => (self.ended, Action::Read(value_of(response))),
-            // Who finds nothing to delete has read that there is nothing.
+            // A deletion that gets 404 has read an absent register.
             (Outcome::Refused(status), _) if status.code == 404 => (self.ended, Action::Read(None)),
             _ => return None,
         };
@@ -96,7 +96,7 @@ impl History {
         self.records.iter().filter(|record| record.is_acknowledged_write())
     }
 
-    /// What became of one.
+    /// The outcome of one request.
     pub fn outcome(&self, ticket: Ticket) -> &Outcome {
         &self.records[ticket.0 as usize].outcome
     }
@@ -132,7 +132,7 @@ impl History {
         ticket
     }
 
-    /// The first end counts: who gave up waiting does not hear of a later answer.
+    /// The first end counts: a client that gave up waiting does not hear of a later answer.
     pub(crate) fn end(&mut self, at: Instant, ticket: Ticket, outcome: Outcome) {
         // Requests from before the history was begun anew.
         let Some(record) = self.records.get_mut(ticket.0 as usize) else { return };

@@ -1,4 +1,4 @@
-//! What must hold in every run, whatever the scenario: one property a file, looked at after every event or at convergence.
+//! The invariants of every run: one property a file, checked after every event or at convergence.
 
 mod acknowledged_writes;
 mod agreement;
@@ -22,7 +22,7 @@ pub(crate) use agreement::Agreement;
 pub(crate) struct Broken {
     /// The property.
     pub(crate) property: &'static str,
-    /// What is wrong.
+    /// The description of the violation.
     pub(crate) why: String,
 }
 
@@ -32,10 +32,10 @@ impl std::fmt::Display for Broken {
     }
 }
 
-/// What a property comes to.
+/// The result of checking a property.
 pub(crate) type Checked = Result<(), Broken>;
 
-/// Every property, with what each remembers.
+/// Every property with its state.
 #[derive(Debug, Default)]
 pub(crate) struct Invariants {
     replica_bounds: replica_bounds::ReplicaBounds,
@@ -53,7 +53,7 @@ impl Invariants {
         self.replica_bounds.changed(now.mono, view, changes)
     }
 
-    /// Something happened in a node's runtime.
+    /// Takes an event of a node's runtime.
     pub(crate) fn runtime(&mut self, now: Now, node: &str, event: &RuntimeEvent, view: &View) -> Checked {
         self.one_instance.runtime(node, event)?;
         let ended = self.serving.runtime(now.wall, node, event);

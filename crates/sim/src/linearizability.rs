@@ -1,8 +1,7 @@
-//! Whether what clients saw of a register could have happened one after the other, each operation at some moment between its call
-//! and its answer.
+//! Checks that a register's history is linearizable: each operation takes effect at one moment between its call and its answer.
 //!
-//! The search is that of Wing and Gong with Lowe's memory of what was tried: from any operation that no other was over before, on and
-//! on, until all answered ones are placed. An operation without an answer may have happened at any time after its call, or never.
+//! The search is Wing and Gong's, with Lowe's memoization. It repeatedly picks an operation that no remaining one precedes, until all
+//! answered ones are placed. An operation without an answer may have happened at any time after its call, or never.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +11,12 @@ use coracle_base::Instant;
 const OPERATIONS_MAX: usize = 128;
 const STATES_MAX: usize = 1_000_000;
 
-/// What a client did.
+/// A client's operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// What it left there; nothing: it deleted the register.
+    /// The written value; `None`: a deletion.
     Write(Option<u64>),
-    /// What it read; nothing: the register is not there.
+    /// The value read; `None`: the register is absent.
     Read(Option<u64>),
 }
 
@@ -33,7 +32,7 @@ pub(crate) struct Operation {
 /// Whether there is an order. An operation that is not known to have happened must be a write, and no value but nothing is written
 /// twice.
 pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
-    // A write without an answer that nobody read might as well not have happened.
+    // A write without an answer that no client read might as well not have happened.
     let read = |value| operations.iter().any(|operation| operation.action == Action::Read(value));
     let counts = |operation: &&Operation| match operation.action {
         Action::Write(value) => operation.answered.is_some() || read(value),
@@ -57,7 +56,7 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
     false
 }
 
-/// What can come next: an operation that was called before any other that is left was answered.
+/// The possible next operations: those called before any remaining one was answered.
 fn next(operations: &[&Operation], done: u128, value: Option<u64>, stack: &mut Vec<(u128, Option<u64>)>) {
     let rest = || operations.iter().enumerate().filter(move |(index, _)| done & (1 << index) == 0);
     let first_answer = rest().filter_map(|(_, operation)| operation.answered).min();

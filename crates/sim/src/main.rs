@@ -1,6 +1,6 @@
 //! `coracle-sim`: many seeds of the swarm one after the other, or one of them again.
 //!
-//! The one part of this crate that has a clock, to say how fast it is; what a run does depends on its seed alone.
+//! Only this part of the crate has a clock, to report the speed. A run depends on its seed alone.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
 
@@ -21,7 +21,7 @@ const USAGE: &str =
   --mutation NAME  with something deliberately wrong, as Mutation names it
   --steady       without pods and faults, ten operations a second: what the simulator itself costs";
 
-/// What was asked for.
+/// The command line.
 #[derive(Debug)]
 struct Arguments {
     seeds: u64,
@@ -124,7 +124,7 @@ impl Pace {
         Self { begun: now(), told: Duration::ZERO, simulated: Duration::ZERO }
     }
 
-    /// Notes what was simulated; the rate, when it is time to tell it.
+    /// Adds simulated time, and returns the rate when a report is due.
     fn add(&mut self, simulated: Duration) -> Option<String> {
         self.simulated += simulated;
         let taken = now() - self.begun;

@@ -1,11 +1,10 @@
-//! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs, where what every object of the kind
-//! needs is filled in.
+//! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs. A template fills in the kind's required fields.
 
 use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo, yaml};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-/// What a test applies: text, and the images that it is about.
+/// A test's manifest: its text and its images.
 #[derive(Clone, Debug, Default)]
 pub struct Manifest {
     pub(crate) text: String,
@@ -37,7 +36,7 @@ pub fn pod(name: &str) -> Manifest {
 
 #[cfg(feature = "wasm")]
 impl Manifest {
-    /// What it runs: a core module with `_start`, binary or text.
+    /// The pod's program: a core module with `_start`, binary or text.
     ///
     /// # Panics
     ///
@@ -141,7 +140,7 @@ fn of_line(view: &View, line: &str) -> Request {
         .json(object)
 }
 
-/// What every object of a kind has.
+/// The required fields of a kind.
 fn template(resource: &Resource, key: &ObjectKey) -> Value {
     let name = &*key.name;
     let mut object = json!({

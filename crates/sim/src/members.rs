@@ -1,4 +1,4 @@
-//! What a scenario says about members: who they are, what happens to them and between them, and registers to try them with.
+//! A scenario's commands for members: selection, faults, partitions, and registers for testing them.
 
 use std::ops::Sub;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::{Backup, Class, TestCluster, Totals, Weather};
 /// Which member is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
-    /// Who leads in the highest term.
+    /// The leader of the highest term.
     Leader,
     /// The first that follows with a vote.
     Follower,
@@ -98,7 +98,7 @@ impl TestCluster {
         Via { cluster: self, member }
     }
 
-    /// A member by what it does; waits until there is one.
+    /// A member by its role; waits until there is one.
     #[track_caller]
     pub fn who(&mut self, who: Who) -> MemberId {
         let find = |c: &Self| match who {
@@ -111,7 +111,7 @@ impl TestCluster {
         find(self).expect("it was waited for")
     }
 
-    /// Who of these leads.
+    /// The leader among these members.
     pub fn leader_of(&self, side: Side) -> Option<MemberId> {
         self.world.leader(|id| side.has(id)).map(|m| self.world.members[m].id)
     }
@@ -176,7 +176,7 @@ impl TestCluster {
         self.world.crash_member(m);
     }
 
-    /// Starts it again, from what its disk holds.
+    /// Restarts a member from its disk.
     #[track_caller]
     pub fn restart(&mut self, member: MemberId) {
         let m = self.world.place(member);
@@ -199,17 +199,17 @@ impl TestCluster {
         }
     }
 
-    /// Everybody hears everybody again.
+    /// Removes all partitions.
     pub fn heal(&mut self) {
         self.world.network.heal();
     }
 
-    /// Everybody hears this member again, and it them.
+    /// Reconnects this member in both directions.
     pub fn heal_member(&mut self, member: MemberId) {
         self.world.network.heal_member(member);
     }
 
-    /// A member's disk takes so many times as long, for a while.
+    /// Slows a member's disk by `factor` for a while.
     #[track_caller]
     pub fn slow_disk(&mut self, member: MemberId, factor: u32, time: Duration) {
         let m = self.world.place(member);
@@ -222,7 +222,7 @@ impl TestCluster {
         self.world.network.weather = weather;
     }
 
-    /// A member's process stands still for a while: what is meant for it waits.
+    /// A member's process stands still for a while: its inputs wait.
     #[track_caller]
     pub fn pause(&mut self, member: MemberId, time: Duration) {
         self.world.totals.add(Class::Pauses, 1);
@@ -239,15 +239,15 @@ impl TestCluster {
         self.world.set_clock(m, ahead);
     }
 
-    /// A member's wall clock is a little ahead from the beginning: no jump that anybody could notice.
+    /// A member's wall clock is a little ahead from the beginning: no noticeable jump.
     #[track_caller]
     pub(crate) fn skew_clock(&mut self, member: MemberId, ahead: Duration) {
         let m = self.world.place(member);
         self.world.set_clock(m, ahead);
     }
 
-    /// From now on nobody changes how many pods Deployments have: each keeps what its strategy promises at every moment, whatever it is
-    /// rolled to, and whatever fails.
+    /// Starts checking rollout bounds. From now on no client changes replica counts, and each Deployment must keep its strategy's
+    /// promises under any fault.
     pub fn begin_promises(&mut self) {
         self.world.invariants.rollout_bounds.hold = true;
     }
@@ -257,7 +257,7 @@ impl TestCluster {
         self.world.invariants.rollout_bounds.hold = false;
     }
 
-    /// Something happened that only who runs the cluster knows of.
+    /// Counts an occurrence that only the scenario knows of.
     pub(crate) fn count(&mut self, class: Class) {
         self.world.totals.add(class, 1);
     }
@@ -269,14 +269,13 @@ impl TestCluster {
         self.world.tell_member(m, Input::TransferLead(to));
     }
 
-    /// A backup of what a member has.
+    /// A backup of a member's state.
     #[track_caller]
     pub fn back_up(&self, member: MemberId) -> Backup {
         self.world.back_up(self.world.place(member))
     }
 
-    /// Every member is lost, and this one begins again with a backup. What was asked of the cluster before is forgotten, because what
-    /// was acknowledged since the backup is lost.
+    /// Every member is lost, and this one begins again with a backup. The history restarts, because writes since the backup are lost.
     #[track_caller]
     pub fn restore(&mut self, member: MemberId, backup: &Backup) {
         let m = self.world.place(member);
@@ -304,7 +303,7 @@ impl TestCluster {
         id
     }
 
-    /// Says what a member is to be, and waits until the list has it.
+    /// Sets a member's desired role, and waits until the list has it.
     #[track_caller]
     pub fn want(&mut self, id: MemberId, wants: Wants) {
         for attempt in 0.. {
@@ -318,12 +317,12 @@ impl TestCluster {
         }
     }
 
-    /// What a member is to be, as the list has it.
+    /// A member's desired role in the list.
     pub fn wanted(&self, id: MemberId) -> Option<Wants> {
         MemberRecord::find(self.view(), id).map(|record| record.wants)
     }
 
-    /// Writes into the list through a member what another is to be. Nobody waits for it: the list is looked at.
+    /// Writes a member's desired role through `via`, without waiting. Check the list for the result.
     ///
     /// # Panics
     ///
@@ -357,7 +356,7 @@ impl TestCluster {
         panic!("the members do not agree: {:#?}", self.statuses());
     }
 
-    /// How often what happened up to now.
+    /// The counts of occurrences so far.
     pub fn totals(&self) -> Totals {
         let world = &self.world;
         let outcomes = |wanted: fn(&Outcome) -> bool| {

@@ -1,4 +1,4 @@
-//! Deliberate faults of the driver, to see that the swarm finds them: each breaks one line of the contract between a driver and the
+//! Deliberate faults of the driver, to see that the swarm finds them. Each breaks one line of the contract between a driver and the
 //! machines, as a careless one would.
 //!
 //! All of them are in this driver, around machines that are those of production. Nothing else can be made wrong so, because nothing
@@ -10,13 +10,13 @@
 pub enum Mutation {
     /// A disk says that a batch is durable while it is still in its memory.
     SkippedFsync,
-    /// A member says what it has in its log before that is durable there.
+    /// A member acknowledges entries before they are durable.
     WordBeforeFsync,
     /// A client is answered when its write is proposed, as if that were applied.
     AnswerBeforeCommit,
     /// A member begins with a state that is newer than its log says, and applies entries to it again.
     AppliedTwice,
-    /// Reads are answered from whatever a member has, without asking whether that is all.
+    /// A member answers reads without checking that it is up to date.
     StaleRead,
     /// A member that was started answers before it has everything that was acknowledged.
     ServedTooEarly,
@@ -24,13 +24,13 @@ pub enum Mutation {
     LostWatchEvent,
     /// A cluster that was restored from a backup counts on from the backup's revision.
     RevisionReused,
-    /// What was forwarded is forwarded again later, whatever became of it.
+    /// A member forwards a transaction again later, regardless of its outcome.
     ForwardedTwice,
-    /// A crash takes what a member voted and in which term.
+    /// A crash loses a member's vote and term.
     VoteForgotten,
     /// A member takes half of another one's state for the whole.
     HalfSnapshot,
-    /// What a leader's controllers want is done whoever leads by then.
+    /// A later leader executes the actions of an earlier leader's controllers.
     OldLeaderActs,
     /// A node takes every container for ready as soon as it has started.
     ReadyAtOnce,

@@ -1,4 +1,4 @@
-//! The network between members: what is lost, late, doubled, out of order, or cut.
+//! The network between members: loss, delay, duplication, reordering and partitions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,7 @@ impl Default for Weather {
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(crate) weather: Weather,
-    /// From whom to whom nothing goes.
+    /// The cut links, as sender and receiver.
     cuts: BTreeSet<(MemberId, MemberId)>,
     rng: Rng,
     pub(crate) lost: u64,

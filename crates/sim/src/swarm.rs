@@ -1,8 +1,8 @@
-//! A swarm: whole clusters whose every option is drawn from one seed, in two phases. First faults come in the middle of
-//! everything, and nothing may go wrong; then a quorum is healed, and later everybody, and everything must come right in time.
+//! A swarm: whole clusters whose every option is drawn from one seed, in two phases. First, faults strike under load, and all
+//! invariants must hold. Then the swarm heals a quorum and later all members, and the cluster must recover in time.
 //!
 //! Invariants are looked at after every event and a broken one panics, so a run that returns was a good one. Nothing here knows a
-//! clock or a thread: whoever runs many seeds has these.
+//! clock or a thread: the caller has these.
 
 mod fault;
 mod heal;
@@ -26,16 +26,16 @@ pub const PHASE: Duration = Duration::from_mins(1);
 pub const OPERATIONS: u64 = 200;
 /// How many faults it has at least.
 pub const FAULTS: u64 = 10;
-/// What sets the draws of a run apart from those of its world.
+/// The salt that separates a run's draws from its world's.
 const DRAWS: u64 = 0x73_7761_726d;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Report {
-    /// What it was drawn from.
+    /// The run's seed.
     pub seed: u64,
-    /// How often what happened.
+    /// The counts of occurrences.
     pub totals: Totals,
     /// How much time passed in it.
     pub elapsed: Duration,
@@ -61,7 +61,7 @@ impl fmt::Display for Report {
 ///
 /// # Panics
 ///
-/// When something that must hold does not.
+/// When an invariant fails.
 pub fn run(seed: u64) -> Report {
     Plan::drawn(seed).run()
 }
@@ -71,7 +71,7 @@ impl Plan {
     ///
     /// # Panics
     ///
-    /// When something that must hold does not.
+    /// When an invariant fails.
     pub fn run(&self) -> Report {
         let mut run = Run::begin(self);
         run.under_faults();

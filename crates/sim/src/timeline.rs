@@ -1,4 +1,4 @@
-//! What pods went through, noted as it happens: starts and ends from the runtimes, states from the API.
+//! The timeline of pods: starts and ends from the runtimes, states from the API.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ impl Timelines {
         self.pods.get(self.names.get(key)?)
     }
 
-    /// What runs: node, name of the pod, container.
+    /// The running containers: node, name of the pod, container.
     pub(crate) fn running(&self) -> impl Iterator<Item = String> {
         self.pods.iter().flat_map(move |(uid, timeline)| {
             let name = self.names.iter().find(|(_, named)| *named == uid).map_or("?", |(key, _)| &*key.name);

@@ -1,8 +1,8 @@
-//! How often what happened in a run: a swarm that never meets something proves nothing about it.
+//! The counts of occurrences in a run: a swarm that never meets something proves nothing about it.
 
 use std::fmt;
 
-/// Something that a run counts.
+/// An occurrence that a run counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Class {
@@ -50,7 +50,7 @@ pub enum Class {
     Rollouts,
 }
 
-/// Every class, with what its number is called.
+/// Every class, with its label.
 const NAMES: [(Class, &str); 21] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
@@ -75,7 +75,7 @@ const NAMES: [(Class, &str); 21] = [
     (Class::Rollouts, "rollouts under faults"),
 ];
 
-/// How often what happened, by class.
+/// The counts of occurrences, by class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals([u64; NAMES.len()]);
 
@@ -90,7 +90,7 @@ impl Totals {
         self.0[class as usize] += times;
     }
 
-    /// Takes over what is otherwise counted in a history.
+    /// Copies the counts that otherwise come from a history.
     pub(crate) fn keep_outcomes(&mut self, other: &Self) {
         for class in [Class::Acknowledged, Class::Unknown] {
             self.0[class as usize] = other.of(class);

@@ -1,4 +1,4 @@
-//! What happened, in order: a digest of all of it, and the last lines for who looks into a failure.
+//! The trace of a run: a digest of all events, and the last lines for debugging a failure.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 use coracle_base::Instant;
 use sha2::{Digest as _, Sha256};
 
-/// How many lines are kept where nobody says: enough to see what led to a failure.
+/// The default number of lines: enough to see the cause of a failure.
 pub(crate) const LINES: usize = 60;
 
 /// The trace of a run. Equal seeds have equal digests.
@@ -24,7 +24,7 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// A trace that keeps so many lines; without any a run is faster.
+    /// A trace that keeps `keep` lines; without any a run is faster.
     pub(crate) fn keeping(keep: usize) -> Self {
         Self { keep, digest: Sha256::new(), lines: VecDeque::new(), line: String::new() }
     }

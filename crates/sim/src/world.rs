@@ -1,7 +1,7 @@
 //! The driver: a heap of events under a virtual clock, and the machines that they are for.
 //!
 //! Events of one instant come in the order in which they were made; timers of that instant come after them. Nothing here
-//! decides anything about Kubernetes: inputs go to the machines, and what these want is carried out in the world's own way.
+//! decides anything about Kubernetes: inputs go to the machines, and the world simulates their outputs.
 
 mod event_writer;
 mod logs;
@@ -42,7 +42,7 @@ pub(crate) use node::Seat;
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
 
-/// What sets the draws of the network between members apart from all others of a seed.
+/// The salt that separates the member network's draws from all others.
 const NETWORK: u64 = 0x6e65_7477_6f72_6b00;
 /// The same of deliberate faults.
 const MUTANT: u64 = 0x6d75_7461_6e74;
@@ -51,15 +51,15 @@ const START: &str = "2026-11-22T10:00:00Z";
 /// The longest that a request, an answer or a watch event is on its way, in microseconds: a home network's millisecond or two.
 const NETWORK_MICROS_MAX: u64 = 2_000;
 
-/// Something that is going to happen.
+/// A scheduled event.
 pub(crate) enum Event {
-    /// A member's brain is told something.
+    /// An input for a member's brain.
     Brain { member: usize, boot: u64, input: Input },
     /// A batch is durable.
     Persisted { member: usize, boot: u64, id: PersistId },
     /// A snapshot is durable.
     Snapshot { member: usize, boot: u64, index: u64, term: u64, bytes: Vec<u8> },
-    /// Transactions are forwarded once more, to whoever leads by then.
+    /// Transactions are forwarded once more, to the current leader.
     ForwardAgain { from: usize, transactions: Vec<(u64, coracle_store::Transaction)>, boot: u64 },
     /// A message of one member reaches another.
     Peer { from: usize, to: usize, bytes: Vec<u8> },
@@ -75,7 +75,7 @@ pub(crate) enum Event {
     Unfollow { follower: usize, attempt: u64 },
     /// Its stream has something to tell, if only the time.
     Watch { follower: usize, attempt: u64 },
-    /// It is told something.
+    /// A watching client receives frames.
     Frames { follower: usize, attempt: u64, frames: Vec<Bytes>, closed: bool },
     /// A node looks for a member that answers.
     Reconnect { node: String },
@@ -89,11 +89,11 @@ pub(crate) enum Event {
     Answer { node: String, agent: u64, id: RequestId, response: Response },
     /// An Event of a node was written, or not.
     Recorded { node: String, agent: u64, success: bool },
-    /// Something happens in a node's runtime; `later`: it was only a matter of time, nobody waits for it.
+    /// An event of a node's runtime; `later`: it is a timer, not work in flight.
     Runtime { node: String, power: u64, event: RuntimeEvent, later: bool },
     /// A node's checkpoint is durable.
     Checkpoint { node: String, power: u64, bytes: Vec<u8> },
-    /// A member's nodes are told what has changed.
+    /// A member passes the latest changes to its nodes.
     Look { member: usize },
 }
 
@@ -194,7 +194,7 @@ pub(crate) struct Settings {
     pub(crate) disk: (Duration, Duration),
     /// How many of the last events are printed when a run fails.
     pub(crate) trace_lines: usize,
-    /// What is deliberately wrong.
+    /// The deliberate fault of the driver.
     pub(crate) mutation: Option<Mutation>,
 }
 
@@ -223,7 +223,7 @@ pub(crate) struct World {
     pub(crate) steps: u64,
     options: Arc<ServerOptions>,
     rng: Rng,
-    /// What deliberate faults are drawn from.
+    /// The generator for deliberate faults.
     mutant: Rng,
     events: BTreeMap<(Instant, u64), Event>,
     next_event: u64,
@@ -235,7 +235,7 @@ pub(crate) struct World {
     waiting: request::Waiting,
     pub(crate) followers: Vec<watch::Follower>,
     pub(crate) invariants: Invariants,
-    /// The state as it was last looked at.
+    /// The state at the last check.
     seen: View,
 }
 
@@ -303,7 +303,7 @@ impl World {
         self.settings.mutation == Some(mutation)
     }
 
-    /// What everything is drawn from.
+    /// The seed of all draws.
     pub(crate) fn seed(&self) -> u64 {
         self.settings.seed
     }
@@ -339,7 +339,7 @@ impl World {
         }
     }
 
-    /// The state as everybody reads it; while the member is down, as it last was.
+    /// The current state; while the member is down, as it last was.
     pub(crate) fn view(&self) -> &View {
         &self.seen
     }
@@ -360,7 +360,7 @@ impl World {
         Duration::from_micros(self.rng.below(NETWORK_MICROS_MAX))
     }
 
-    /// Whether nothing is under way: what is left are timers.
+    /// Whether nothing is under way: only timers remain.
     pub(crate) fn is_settled(&self) -> bool {
         self.work == 0 && self.next_due().is_none_or(|due| due > self.now.mono)
     }
@@ -378,7 +378,7 @@ impl World {
         self.now = self.now.after(at.saturating_since(self.now.mono));
     }
 
-    /// Does the next thing, if it is due by `until`; then the invariants are looked at.
+    /// Runs the next event if it is due by `until`, then checks the invariants.
     pub(crate) fn step(&mut self, until: Instant) -> bool {
         let Some(due) = self.next_due().filter(|due| *due <= until) else { return false };
         self.pass_to(due);
@@ -449,7 +449,7 @@ impl World {
         }
     }
 
-    /// Looks at what the last event changed.
+    /// Checks the changes of the last event.
     fn observe(&mut self) {
         let Some(m) = self.stepped.take() else { return };
         if self.members.len() > 1 {
@@ -501,7 +501,7 @@ impl World {
         let (id, view) = (member.id, plane.view());
         let mut checked = plane.lead_term().map_or(Ok(()), |term| self.agreement.leads(id, term));
         let moved = match &member.checked {
-            // After a start, and after a snapshot, the whole state is looked at.
+            // After a start, and after a snapshot, the whole state is checked.
             None => Some(self.agreement.whole(id, view)),
             Some(before) if before.revision() != view.revision() => {
                 let (changes, _) = changes_since(view, before);
@@ -519,7 +519,7 @@ impl World {
         }
     }
 
-    /// Looks at what must hold when nothing is under way any more.
+    /// Checks the invariants at rest.
     pub(crate) fn check_converged(&self) {
         if let Err(broken) = Invariants::converged(&self.seen) {
             panic!("{broken}");
@@ -527,9 +527,8 @@ impl World {
     }
 }
 
-/// What happened between two views, in the order of revisions.
-/// What happened between two views, and whether some of it is gone already: entries that were committed long after they were made leave
-/// the window in the step that applies them, when one of a later time comes with them.
+/// The changes between two views in revision order, and whether some are already gone. An entry that commits late can leave the window
+/// in the step that applies it, if a much newer entry follows.
 fn changes_since(view: &View, before: &View) -> (Vec<Change>, bool) {
     let after = before.revision();
     let (mut changes, mut missed) = (Vec::new(), false);

@@ -1,4 +1,4 @@
-//! The program: what it prints, and that a seed is the same run in any process.
+//! The program: its output, and that a seed is the same run in any process.
 
 #![expect(clippy::disallowed_types, reason = "it is a program that is tested")]
 
@@ -8,7 +8,7 @@ fn run(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_coracle-sim")).args(arguments).output().expect("the program runs")
 }
 
-/// The digest in it is that of every event, of every byte that was stored, and of what containers wrote.
+/// The digest in it is that of every event, of every byte that was stored, and of all container output.
 #[test]
 fn a_seed_is_the_same_run_in_two_processes() {
     for seed in ["5", "8"] {

@@ -35,7 +35,7 @@ fn objects(before: &View, now: &View) -> Checked {
     Ok(())
 }
 
-/// What two states of one revision differ in.
+/// The difference between two states of one revision.
 fn difference(before: &View, now: &View) -> String {
     let mut found = Vec::new();
     for resource in before.resources().into_iter().chain(now.resources()) {

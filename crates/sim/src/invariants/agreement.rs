@@ -9,16 +9,16 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Broken, Checked};
 
-/// Every so many revisions the whole state is compared, not only what changed.
+/// The interval, in revisions, between comparisons of whole states.
 const WHOLE_EVERY: u64 = 32;
 
 type Hash = [u8; 32];
 
-/// What members were seen to do, by whoever was first.
+/// The first observation of each leader, entry, change and state, from any member.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
     leaders: BTreeMap<u64, MemberId>,
-    /// By index and term: what the entry holds, and the term before it where that was seen.
+    /// By index and term: the entry's hash, and the term before it where that was seen.
     log: BTreeMap<(u64, u64), (Hash, Option<u64>)>,
     changes: BTreeMap<Revision, Hash>,
     states: BTreeMap<Revision, Hash>,

@@ -1,4 +1,4 @@
-//! At most one instance of a container runs, and a pod is on one node only, whatever restarts, crashes and agents that come back do.
+//! A container has at most one running instance and a pod one node, across all restarts and crashes.
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,7 @@ use coracle_store::{Change, View};
 
 use super::{Broken, Checked};
 
-/// How long what was asked for before still counts: what was decided then may be on its way.
+/// How long an earlier replica count still applies, because its actions may be in flight.
 const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
 /// The replicas that ReplicaSets were asked for.

@@ -1,9 +1,8 @@
-//! While only rollouts change Deployments, each has at most its surge more pods than it was asked for, and at most so many fewer available
-//! ones as it may. That holds whatever its new containers do, and whatever fails.
+//! While only rollouts change Deployments, each keeps its `maxSurge` and `maxUnavailable`. That holds for any behaviour of the new
+//! containers, and under any fault.
 //!
-//! Available is what the runtimes of the nodes know to be ready for long enough, whatever statuses say. Members that fail change nothing here.
-//! What a node's failure takes away is no rollout's doing: so many pods may be missing until they are made up for, and what was made up for
-//! may not be missing again.
+//! The nodes' runtimes decide availability, not the statuses. Failed members change nothing here. Pods lost with a node are not the rollout's
+//! fault. They may be missing until they are replaced, but not again afterwards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,13 +17,13 @@ use super::replica_bounds::is_active;
 use super::serving::Serving;
 use super::{Broken, Checked};
 
-/// How long a failure excuses what is missing, at least: what was decided before it was known may be on its way.
+/// The least time that a failure excuses missing pods. Decisions from before the failure may be in flight.
 const ON_ITS_WAY: Duration = Duration::from_secs(10);
 
-/// The bounds, and what they are looked at with.
+/// The state of the check.
 #[derive(Debug, Default)]
 pub(crate) struct RolloutBounds {
-    /// Whether the bounds hold now: nobody changes how many pods there are to be.
+    /// Whether the bounds apply now, because no client changes replica counts.
     pub(crate) hold: bool,
     /// By Deployment: when each of its ready pods lost its containers with its node, unless that was made up for.
     lost: BTreeMap<Uid, BTreeMap<Uid, Timestamp>>,
@@ -95,7 +94,7 @@ impl RolloutBounds {
             );
             return Err(Broken { property: "rollout bounds", why });
         }
-        // A pod whose status nobody could correct meanwhile counts as available for others until it is again, or is gone.
+        // A pod with a stale status looks available to controllers until it recovers or is gone.
         let is_over = |(pod, at): &(&Uid, &Timestamp)| {
             **at + ON_ITS_WAY < now && pods.get(&Some(*pod)).is_none_or(|available| *available)
         };
@@ -106,7 +105,7 @@ impl RolloutBounds {
     }
 }
 
-/// A number, or so many percent.
+/// A number or a percentage.
 fn share(value: &Value, of: u64, divide: impl Fn(u64, u64) -> u64) -> u64 {
     let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
     percent.map_or_else(|| value.as_u64().unwrap_or(0), |percent| divide(percent * of, 100))

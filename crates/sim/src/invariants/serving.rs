@@ -27,7 +27,7 @@ struct Running {
 }
 
 impl Serving {
-    /// Something happened in a node's runtime; whether a container may have ended.
+    /// Takes an event of a node's runtime, and returns whether a container may have ended.
     pub(super) fn runtime(&mut self, now: Timestamp, node: &str, event: &RuntimeEvent) -> bool {
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => {

@@ -1,5 +1,5 @@
-//! Watches are gapless and in order: who follows a resource through any members is told of every committed change exactly once, and
-//! is sent back to a list only where the members no longer keep what it missed.
+//! Watches are gapless and ordered. A client gets every committed change exactly once, through any members. It must list again only
+//! if the window has dropped a change that it missed.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ struct Fact {
     at: Timestamp,
 }
 
-/// What somebody follows, and everything that happened to it.
+/// A watched resource with all its changes.
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(crate) resource: GroupResource,
@@ -33,7 +33,7 @@ pub(crate) struct Topic {
     facts: Vec<Fact>,
 }
 
-/// How far somebody has come in a topic.
+/// A client's position in a topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Place {
     /// The revision of the last list, event or bookmark.
@@ -43,7 +43,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Whether he has heard of the first so many changes.
+    /// Whether the client has received the first `changes` changes.
     pub(crate) fn has_heard(&self, changes: usize) -> bool {
         self.next >= changes
     }
@@ -58,7 +58,7 @@ impl Topic {
         Self { resource, namespace, since, unseen: Revision(0), facts: Vec::new() }
     }
 
-    /// Notes what happened after a view whose last entry was made at a time.
+    /// Notes the changes after a view whose last entry was made at a time.
     pub(crate) fn changed(&mut self, before: Timestamp, changes: &[Change]) {
         for change in changes {
             let Some(object) = change.object().filter(|object| object.key().resource == self.resource) else {
@@ -144,7 +144,7 @@ impl Topic {
         Ok(())
     }
 
-    /// Somebody was told that his revision is too old. `now`: the time of the newest entry.
+    /// A client was told that its revision is too old. `now`: the time of the newest entry.
     pub(crate) fn expired(&self, place: Place, window: Duration, now: Timestamp) -> Checked {
         match self.facts.get(place.next) {
             _ if place.position < self.since.max(self.unseen) => Ok(()),

@@ -1,4 +1,4 @@
-//! The faults of a swarm: what each does to a cluster in the middle of whatever is going on.
+//! The faults that a swarm injects into a busy cluster.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const WORK_WAIT_EVENTS: u64 = 400;
 pub(super) enum Fault {
     Crash,
     CrashWhileWriting,
-    /// It is there again at once, before anybody noticed.
+    /// A member crashes and restarts before its peers notice.
     CrashAndRestart,
     CrashLeader,
     CrashAll,
@@ -49,7 +49,7 @@ pub(super) enum Fault {
     LoseMajority,
     /// A member restarts again and again just after it has voted, while the others do not hear each other.
     Flap,
-    /// A leader is cut off in the middle of what its controllers do.
+    /// A leader is cut off while its controllers have actions in flight.
     CutWorkingLeader,
 }
 
@@ -149,7 +149,7 @@ impl Run<'_> {
         true
     }
 
-    /// To one of the members that run, if there are so many.
+    /// Strikes one running member, if at least `least` run.
     fn with_running(&mut self, least: usize, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
         let running = self.c.running_members();
         let possible = running.len() >= least;
@@ -191,7 +191,7 @@ impl Run<'_> {
         leader.is_some()
     }
 
-    /// The light goes out in the whole house.
+    /// All members lose power at once.
     fn crash_all(&mut self) -> bool {
         let running = self.c.running_members();
         for member in &running {
@@ -262,7 +262,7 @@ impl Run<'_> {
         let events = self.rng.below(10);
         self.c.advance_events(events);
         self.c.cut(leader, Side::All);
-        // Long enough for another one to lead, and short enough for what was begun to be still wanted.
+        // Long enough for another one to lead, and short enough for the begun actions to be still wanted.
         let time = self.up_to(Duration::from_millis(2_500));
         self.c.run_for(time);
         self.c.heal_member(leader);

@@ -1,4 +1,4 @@
-//! The second phase: what is broken is mended, and the cluster must come right within a bounded time.
+//! The second phase: the swarm repairs all faults, and the cluster must come right within a bounded time.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use super::load::DEPLOYMENTS;
 use super::{Run, calm};
 use crate::{Class, MemberId, Outcome, Propagation, Side, Wants, Who};
 
-/// How long a healed quorum has until everybody in it takes writes.
+/// How long a healed quorum has until every member in it takes writes.
 const QUORUM_MAX: Duration = Duration::from_mins(1);
-/// How long the group has to become what its list asks for.
+/// How long the group has to match the member list.
 const CHANGES_MAX: Duration = Duration::from_mins(3);
 /// How long requests are on their way at most: longer than clients wait.
 const REQUEST_MAX: Duration = Duration::from_secs(15);
@@ -16,7 +16,7 @@ const REQUEST_MAX: Duration = Duration::from_secs(15);
 impl Run<'_> {
     /// All but one voter are mended, which is a majority: they take writes again.
     pub(super) fn heal_a_quorum(&mut self) {
-        // Who stands still goes on.
+        // Paused members resume.
         self.c.run_for(self.plan.pause_max);
         let Some(left) = self.spare_voter() else { return };
         self.c.count(Class::Quorums);
@@ -38,7 +38,7 @@ impl Run<'_> {
         }
     }
 
-    /// A voter without which the others are a majority, whatever change of the group is under way: none is.
+    /// A voter without which the others are a majority. No membership change is in progress.
     fn spare_voter(&mut self) -> Option<MemberId> {
         let statuses = self.c.statuses();
         let membership = statuses.iter().max_by_key(|status| status.applied)?.membership.clone();
@@ -73,13 +73,13 @@ impl Run<'_> {
         }
     }
 
-    /// Reads through this member what was written last.
+    /// Reads the last write through this member.
     fn must_read(&mut self, member: MemberId) {
         let read = self.c.read(member, "healed");
         assert!(read == Some(self.value), "member {} reads {read:?} after {} was acknowledged", member.0, self.value);
     }
 
-    /// Everything is mended: members agree, every request has an end, and what clients saw was one register each.
+    /// Everything is mended: members agree, every request has an end, and every register is linearizable.
     pub(super) fn heal_everybody(&mut self) {
         self.c.heal();
         self.c.weather(calm());
@@ -111,7 +111,7 @@ impl Run<'_> {
         self.c.history().check_linearizable();
     }
 
-    /// What was asked of the list of members and got lost on its way.
+    /// Repeats the lost changes of the member list.
     fn repeat_what_was_asked(&mut self) {
         for id in self.c.member_ids() {
             if self.removed.contains(&id) {
@@ -142,7 +142,7 @@ impl Run<'_> {
             return;
         }
         for name in DEPLOYMENTS {
-            // What has containers that always end would never come to rest.
+            // A Deployment of crashing containers would never come to rest.
             let object = format!("deployment/{name}");
             if self.c.get(&object).is_some() {
                 self.c.apply(&format!("{object} image=v1"));
@@ -166,8 +166,8 @@ impl Run<'_> {
         assert!(self.c.list("replicasets").is_empty() && self.c.list("pods").is_empty(), "dependents were left behind");
     }
 
-    /// The cluster goes on behind a backup and is lost; it is restored, and whoever watched it is sent back to a list, because no
-    /// revision may mean two things.
+    /// The cluster continues after a backup, is lost, and is restored. Watching clients must list again, because no revision may
+    /// have two meanings.
     pub(super) fn restore_a_backup(&mut self) {
         if self.rng.below(2) == 0 {
             return;

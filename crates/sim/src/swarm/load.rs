@@ -1,4 +1,4 @@
-//! What clients and people ask of a cluster while it is tried.
+//! The load of clients and users during a run.
 
 use coracle_api::resources::REPLICA_SETS;
 use coracle_api::{Method, Request, UserInfo};
@@ -27,7 +27,7 @@ impl Run<'_> {
         }
     }
 
-    /// Somebody wants more of a Deployment through this member.
+    /// A user scales a Deployment up through this member.
     pub(super) fn scale_up(&mut self, via: MemberId, replicas: u64) {
         let name = self.pick(&DEPLOYMENTS);
         let asked = self.c.apply_via(via, &format!("deployment/{name} replicas={replicas}"));
@@ -44,7 +44,7 @@ impl Run<'_> {
         })
     }
 
-    /// A client that may edit a Deployment tries to store what nobody could read again, or what would take all memory.
+    /// A client that may edit a Deployment tries to store an unreadable object, or one that would take all memory.
     fn attack(&mut self, via: MemberId, name: &str) {
         let managed = |fields: Value| json!([{"manager": "m", "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields}]);
         let deep = |levels: usize| (0..levels).fold(json!({}), |value, _| json!({ "f:x": value }));
@@ -86,7 +86,7 @@ impl Run<'_> {
         }
     }
 
-    /// Somebody changes what the cluster runs.
+    /// A user changes a workload.
     pub(super) fn work(&mut self) {
         if self.plan.nodes == 0 {
             return;

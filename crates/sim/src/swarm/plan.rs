@@ -1,4 +1,4 @@
-//! What a run is drawn to be: sizes, probabilities, and which faults it has how often.
+//! The drawn plan of a run: sizes, probabilities, and which faults it has how often.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,22 +8,22 @@ use coracle_base::Rng;
 use super::Fault;
 use crate::{Mutation, Weather};
 
-/// The longest that a container runs that flaps, in microseconds: much less than what makes it available.
+/// The longest that a container runs that flaps, in microseconds: much less than it needs to become available.
 const FLAP_MAX: u64 = 3_000_000;
-/// What sets the draws of a plan apart from those of its run.
+/// The salt that separates a plan's draws from its run's.
 const DRAWS: u64 = 0x706c_616e;
 /// How often a kind of fault comes in comparison with others, at most.
 const WEIGHT_MAX: u64 = 8;
-/// How much more often there is the fault that shows what is deliberately wrong.
+/// The extra weight of the fault that exposes a mutation.
 const EMPHASIS: u64 = 60;
-/// How much more often what is broken is mended.
+/// The extra weight of repairs.
 const MENDS: u64 = 6;
 
 /// A run's options, all of them drawn from its seed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Plan {
-    /// What the run is drawn from.
+    /// The run's seed.
     pub seed: u64,
     /// The members at the beginning.
     pub members: usize,
@@ -33,11 +33,11 @@ pub struct Plan {
     pub operation_every: Duration,
     /// How often there is a fault, or the end of one, on average.
     pub fault_every: Duration,
-    /// How often somebody changes what the cluster runs.
+    /// The interval between changes of workloads.
     pub work_every: Duration,
     /// How many of the last events are printed when the run fails.
     pub trace_lines: usize,
-    /// What is deliberately wrong: nothing, unless somebody says so.
+    /// The deliberate fault of the driver; none by default.
     pub mutation: Option<Mutation>,
     pub(super) registers: u64,
     /// How many operations read, and how many delete; the others write. In thousandths.
@@ -78,7 +78,7 @@ impl Plan {
         let nodes = [0, 0, 2, 3][rng.below(4) as usize];
         let least = micros(rng, 50, 300);
         let mut faults: Vec<(Fault, u64)> = Fault::ALL.iter().map(|fault| (*fault, weight(rng))).collect();
-        // Whatever is drawn, there is a fault, and what is broken is mended now and then.
+        // Every plan has at least one fault, and some repairs.
         for (fault, weight) in &mut faults {
             *weight += if fault.hurts() { u64::from(*fault == Fault::Crash) } else { MENDS };
         }
@@ -114,8 +114,7 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed with something deliberately wrong, and with more of the one fault that shows it where most runs would not:
-    /// so a few seeds suffice, whatever else is drawn.
+    /// The plan of a seed with a mutation. It stresses the fault that exposes the mutation, so a few seeds suffice.
     #[must_use]
     pub fn against(mutation: Mutation, seed: u64) -> Self {
         let mut plan = Self { mutation: Some(mutation), ..Self::drawn(seed) };
@@ -134,8 +133,8 @@ impl Plan {
         plan
     }
 
-    /// Three members without pods and faults in a good network, whose clients begin ten operations a second: what the simulator itself
-    /// costs, with everything checked.
+    /// Three members without pods and faults in a good network, whose clients begin ten operations a second. It measures the
+    /// simulator's own cost, with everything checked.
     #[must_use]
     pub fn steady(seed: u64) -> Self {
         let never = Duration::from_hours(1);

@@ -1,5 +1,4 @@
-//! Rollouts to containers that work and to such that do not, while members and nodes fail: what a Deployment's strategy promises holds at
-//! every moment of them.
+//! Rollouts to working and broken containers while members and nodes fail. Each Deployment must keep its strategy's promises throughout.
 
 use std::time::Duration;
 
@@ -20,14 +19,14 @@ const ROLLOUTS: u64 = 3;
 const ROLLOUT_MAX: Duration = Duration::from_mins(1);
 /// How far apart faults are, at least and at most.
 const FAULTS_APART: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
-/// How long a member or a node is away: less than what makes others take its pods for lost.
+/// How long a member or a node is away: too short for its pods to count as lost.
 const AWAY_MAX: Duration = Duration::from_secs(8);
 /// How long pods have to be ready before they count as available, in seconds, where containers flap. A container that flaps ends 16 seconds
 /// earlier at least, because members that fail may refuse a node's report of it for so long.
 pub(super) const MIN_READY: u64 = 20;
 
 impl Run<'_> {
-    /// Rolls every Deployment several times, and at last to what works.
+    /// Rolls every Deployment several times, and at last to a working image.
     pub(super) fn roll(&mut self) {
         let objects = DEPLOYMENTS.map(|name| format!("deployment/{name}"));
         let objects: Vec<String> = objects.into_iter().filter(|object| self.c.get(object).is_some()).collect();

@@ -7,7 +7,7 @@ use coracle_api::resources::EVENTS;
 use coracle_api::{Method, Request, UserInfo};
 use coracle_base::{Now, Rng};
 
-/// The writes that may wait: what comes beyond is dropped, as by the production driver.
+/// The most queued writes. Further ones are dropped, as in production.
 const QUEUE_MAX: usize = 1024;
 
 /// The write that is under way.
@@ -21,7 +21,7 @@ enum UnderWay {
     Count(String),
 }
 
-/// What counts and writes a node's Events.
+/// Counts and writes a node's Events.
 #[derive(Debug, Default)]
 pub(super) struct EventWriter {
     recorder: EventRecorder,
@@ -66,7 +66,7 @@ impl EventWriter {
         })
     }
 
-    /// What was under way came to its end; an Event that could not be counted is made anew the next time.
+    /// Ends the write in flight; an Event that could not be counted is made anew the next time.
     pub(super) fn written(&mut self, success: bool) {
         if let UnderWay::Count(name) = std::mem::take(&mut self.under_way)
             && !success

@@ -1,4 +1,4 @@
-//! What a node's containers wrote, within bounds as in production.
+//! The logs of a node's containers, within bounds as in production.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ impl Logs {
         log.drain(..surplus);
     }
 
-    /// What one instance wrote.
+    /// The log of one instance.
     pub(crate) fn read(&self, container: &ContainerId) -> String {
         self.0.get(container).map(|log| String::from_utf8_lossy(log).into_owned()).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! The members: each with its brain, its disk and its clock, and what happens when it goes and comes back.
+//! The members: each with its brain, its disk and its clock, and its crashes and restarts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::{Class, Mutation};
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) id: MemberId,
-    /// Which start this is: what belongs to an earlier one does not happen.
+    /// Counts the member's starts. Events of an earlier start are dropped.
     pub(crate) boot: u64,
     pub(super) plane: Option<ControlPlane>,
     /// When its brain has something to do, as it said after its last step.
@@ -34,7 +34,7 @@ pub(crate) struct Member {
     next_proposal: u64,
     pub(super) reads: BTreeMap<ReadId, u64>,
     next_read: u64,
-    /// What waits for the disk.
+    /// The last durable batch, and the messages that wait for the disk.
     durable: PersistId,
     held: VecDeque<(PersistId, MemberId, PeerMessage)>,
     /// Everything that was acknowledged before this start is in its view again.
@@ -132,7 +132,7 @@ impl Member {
 }
 
 impl World {
-    /// Starts a member from what its disk holds.
+    /// Starts a member from its disk.
     pub(crate) fn start_member(&mut self, m: usize) {
         let owed = if self.members.len() > 1 { self.seen.revision() } else { coracle_api::Revision(0) };
         let store = &self.settings.store;
@@ -153,7 +153,7 @@ impl World {
         self.step_member(m, Input::Tick);
     }
 
-    /// A member's process is killed, and of what its disk had not written some is lost.
+    /// Kills a member's process, which loses some unsynced writes.
     pub(crate) fn crash_member(&mut self, m: usize) {
         self.totals.add(Class::Crashes, 1);
         self.stop_member(m);
@@ -411,7 +411,7 @@ impl World {
     }
 }
 
-// What a scenario does to a member.
+// A scenario's operations on a member.
 impl World {
     /// A member is told something by its driver.
     pub(crate) fn tell_member(&mut self, m: usize, input: Input) {
@@ -424,7 +424,7 @@ impl World {
         self.members[m].paused = Some(until);
     }
 
-    /// A member's disk takes so many times as long until then.
+    /// Slows a member's disk by `factor` until `until`.
     pub(crate) fn slow_disk(&mut self, m: usize, factor: u32, until: Instant) {
         self.totals.add(Class::SlowDisks, 1);
         self.members[m].disk.slow_down(factor, until);

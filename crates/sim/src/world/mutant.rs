@@ -1,4 +1,4 @@
-//! What deliberate faults do, beyond a line in the place that they break: see [`Mutation`].
+//! The code of deliberate faults that need more than a line: see [`Mutation`].
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::Mutation;
 
 /// How much later something is forwarded again.
 const AGAIN_MICROS: (u64, u64) = (200_000, 3_000_000);
-/// One of so many events of watches gets lost.
+/// One in this many watch events gets lost.
 const LOST_OF: u64 = 40;
 
 impl World {
-    /// Forwards again later what is forwarded now.
+    /// Schedules a duplicate of a forwarded message.
     pub(super) fn note_forward(&mut self, from: usize, message: &PeerMessage) {
         let PeerMessage::Forward { boot, transactions, .. } = message else { return };
         if self.is_wrong(Mutation::ForwardedTwice) {
@@ -25,7 +25,7 @@ impl World {
         }
     }
 
-    /// Does later what a leader's controllers want now, whoever leads by then.
+    /// Repeats a controller's transaction later, under any leader.
     pub(super) fn note_work(&mut self, from: usize, number: u64, transaction: &Transaction) {
         if transaction.term.is_some() && self.is_wrong(Mutation::OldLeaderActs) {
             let delay = Duration::from_micros(AGAIN_MICROS.0 + self.mutant.below(AGAIN_MICROS.1));
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    /// What a runtime tells of a container that started just now, whatever that does.
+    /// A false `Listening` event for a container that has just started.
     pub(super) fn listens_too_early(&self, event: &RuntimeEvent) -> Option<RuntimeEvent> {
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } if self.is_wrong(Mutation::ReadyAtOnce) => {
@@ -62,7 +62,7 @@ impl World {
     }
 }
 
-/// What would become of a transaction if nothing came between.
+/// A transaction's outcome if no other write came first.
 pub(super) fn foretell(view: &View, transaction: &Transaction) -> Result<Applied, Refused> {
     let mut store = copy(view);
     let entry = Entry { transactions: vec![transaction.clone()], ..Entry::at(view.time()) };

@@ -1,4 +1,4 @@
-//! The nodes: an agent, a runtime, and what of both survives which kind of end.
+//! The nodes: an agent, a runtime, and the state that survives each kind of failure.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(crate) struct Seat {
     config: NodeConfig,
     /// `None`: its process does not run.
     agent: Option<NodeAgent>,
-    /// Which start of the agent this is, and which of its runtime: what belongs to an earlier one does not happen.
+    /// Counts the starts of the agent and of its runtime. Events of an earlier start are dropped.
     starts: u64,
     power: u64,
     runtime: Runtime,
@@ -36,9 +36,9 @@ pub(crate) struct Seat {
     connected: bool,
     /// The member that it is connected to.
     member: usize,
-    /// The revision of what it was told last: it goes back behind it at no other member.
+    /// The last revision that the agent got. No other member may show it an older one.
     told: Revision,
-    /// What its disk keeps.
+    /// The checkpoint on its disk.
     checkpoint: Option<Vec<u8>>,
 }
 
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// The whole node goes: agent, runtime, containers, and what its disk had not written.
+    /// The whole node goes: agent, runtime, containers, and unsynced writes.
     pub(crate) fn kill_node(&mut self, node: &str) {
         self.stop_agent(node);
         self.lose_containers(node);
@@ -179,7 +179,7 @@ impl World {
         };
         self.seat(node).member = member;
         let Some(view) = self.members[member].serving_view().cloned() else { return };
-        // What is added must not hear of the changes up to now a second time.
+        // The added node must not hear of the changes up to now a second time.
         self.look(member);
         self.feed_node(node, &view);
     }
@@ -215,7 +215,7 @@ impl World {
         self.step_node(node, Input::Synced);
     }
 
-    /// Tells the agents of a member what has changed.
+    /// Passes the latest changes to a member's agents.
     pub(super) fn look(&mut self, member: usize) {
         self.members[member].looking = false;
         let Some(view) = self.members[member].serving_view().cloned() else { return };
@@ -364,7 +364,7 @@ impl World {
                     self.schedule(delay, Event::Brain { member, boot, input });
                 }
             }
-            // Nobody dials here.
+            // The simulator has no Dialer.
             Output::RouteChanged { .. } => {}
             other => panic!("an output that this driver does not know: {other:?}"),
         }

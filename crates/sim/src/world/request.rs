@@ -18,7 +18,7 @@ const REVISION_WAIT: Duration = Duration::from_secs(3);
 /// How many leaders a transaction is offered to, when those before are certain not to have it.
 const LEADERS_TRIED_MAX: u32 = 5;
 
-/// Who asked.
+/// The sender of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     /// The test.
@@ -27,7 +27,7 @@ pub(crate) enum Origin {
     Brain(usize, u64, ActionId),
     /// A client that follows a resource, in one of its attempts.
     Follower { follower: usize, attempt: u64 },
-    /// A node's agent; without an id, who writes its Events.
+    /// A node's agent; without an id, its Event writer.
     Node { node: String, agent: u64, id: Option<RequestId> },
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Flow {
     again: Option<Box<Request>>,
     /// The transaction that was proposed last, and how often: it is again while it is certain that no leader has it.
     offered: Option<(Box<Transaction>, u32)>,
-    /// What has become of the transactions that it proposed together.
+    /// The outcomes of the transactions that it proposed together.
     round: Vec<Option<Proposed>>,
 }
 
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// Nobody led, and nothing was or will be done of a proposal: it is proposed again once somebody does, like the driver's.
+    /// No leader took the proposal. Proposes it again once a leader exists, as the production driver does.
     pub(super) fn not_led(&mut self, from: Proposer) {
         let offers = self.flows.get(&from.0).and_then(|flow| flow.offered.as_ref()).map(|(_, offers)| *offers);
         match offers.filter(|_| from.1.is_none() && self.members.len() > 1) {
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// What became of a proposal: the request goes on when it was its only one, or the last of its round.
+    /// Takes a proposal's outcome: the request goes on when it was its only one, or the last of its round.
     pub(super) fn settled(&mut self, (id, index): Proposer, outcome: Proposed) {
         if let Some(flow) = self.flows.get_mut(&id) {
             flow.offered = None;
@@ -223,7 +223,7 @@ impl World {
         self.schedule(Duration::ZERO, Event::Resume { flow: id, resume });
     }
 
-    /// A member's view has moved: who waited for its revision there goes on.
+    /// Resumes the requests that waited for this revision on a member.
     pub(super) fn reached(&mut self, member: usize, revision: Revision) {
         let here = |flow: &u64| self.flows.get(flow).is_some_and(|flow| flow.member == member);
         let reached = self.waiting.iter().filter(|(flow, wanted)| **wanted <= revision && here(flow));
@@ -246,7 +246,7 @@ impl World {
         }
     }
 
-    /// The answer goes to who asked.
+    /// Delivers an answer to the request's sender.
     pub(super) fn answer(&mut self, origin: Origin, response: Response) {
         match origin {
             Origin::Test(ticket) => {

@@ -15,7 +15,7 @@ pub struct Backup {
 }
 
 impl World {
-    /// What a member has.
+    /// A backup of a member's state.
     #[track_caller]
     pub(crate) fn back_up(&self, m: usize) -> Backup {
         let plane = self.members[m].plane().expect("the member runs");

@@ -1,4 +1,4 @@
-//! What runs a node's containers: scripts, or guests that are real.
+//! A node's runtime: scripts, or real guests.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use coracle_runtime_simulated::SimulatedRuntime;
 use super::World;
 
 impl World {
-    /// The runtime of a new node: fake ones run data, whatever the others run.
+    /// The runtime of a new node: a fake node always follows scripts.
     #[cfg(feature = "wasm")]
     pub(super) fn runtime(&mut self, config: &NodeConfig) -> Runtime {
         match &self.images {
@@ -43,7 +43,7 @@ pub(crate) enum Runtime {
 }
 
 impl Runtime {
-    /// Says how containers of an image behave from now on; guests do what they do.
+    /// Says how containers of an image behave from now on; real guests ignore scripts.
     pub(crate) fn script(&mut self, image: &str, script: Script) {
         match self {
             Self::Scripted(runtime) => runtime.script(image, script),
@@ -73,7 +73,7 @@ impl Runtime {
         }
     }
 
-    /// Takes a command; what comes of it, each event after its delay.
+    /// Takes a command and returns its events, each with a delay.
     pub(super) fn command(&mut self, command: &RuntimeCommand, now: Now) -> Vec<(Duration, RuntimeEvent)> {
         match self {
             Self::Scripted(runtime) => runtime.command(command, now),
@@ -102,7 +102,7 @@ impl Runtime {
         }
     }
 
-    /// Lets its guests run on; what happened, and what containers wrote.
+    /// Runs its guests, and returns their events and output.
     #[cfg_attr(not(feature = "wasm"), expect(unused_variables, reason = "only guests need the time"))]
     pub(super) fn run(&mut self, now: Now) -> (Vec<RuntimeEvent>, Vec<(ContainerId, Vec<u8>)>) {
         match self {

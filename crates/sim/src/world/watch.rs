@@ -1,5 +1,5 @@
-//! Clients that follow a resource through any members: a list, then a watch, and where that ends another one from the last revision
-//! on, at whoever answers. What they are told is compared with what happened.
+//! Clients that follow a resource through any members. Each lists, watches, and resumes from its last revision at any member. The
+//! checker compares their events with the real changes.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::{Event, World};
 use crate::Class;
 use crate::invariants::watches::{Place, Topic};
 
-/// How long a watch lasts, in seconds: from the first on, and so many more.
+/// How long a watch lasts, in seconds: the minimum, and the most that is added.
 const LASTS_SECONDS: (u64, u64) = (3, 12);
 /// How long a client waits before it tries again, at most.
 const RETRY: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ pub(crate) struct Follower {
     pub(crate) topic: Topic,
     pub(crate) place: Place,
     listed: bool,
-    /// Which attempt this is: what belongs to an earlier one does not happen.
+    /// Counts the attempts. Events of an earlier attempt are dropped.
     attempt: u64,
     stream: Option<Stream>,
     rng: Rng,
@@ -39,7 +39,7 @@ pub(crate) struct Follower {
 struct Stream {
     member: usize,
     watcher: Box<Watcher>,
-    /// When what was sent last arrives: nothing overtakes it.
+    /// When the last sent frame arrives: nothing overtakes it.
     arrives: Instant,
     wakes: Option<Instant>,
 }
@@ -118,7 +118,7 @@ impl World {
         self.ask_again(f);
     }
 
-    /// A client lists again, because what it missed is gone.
+    /// A client lists again, because its missed changes are gone.
     fn expired(&mut self, f: usize) {
         let times = self.members.iter().filter_map(|member| Some(member.plane()?.view().time()));
         let now = times.max().unwrap_or_default();
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// A member is gone, and with it what its streams had on their way.
+    /// A member is gone, and with it the frames that its streams had on their way.
     pub(super) fn streams_lost(&mut self, member: usize) {
         for f in 0..self.followers.len() {
             if self.followers[f].stream.as_ref().is_some_and(|stream| stream.member == member) {
@@ -222,7 +222,7 @@ impl World {
         }
     }
 
-    /// What happened, for those who watch it.
+    /// Records changes for the watching clients.
     pub(super) fn note_for_followers(&mut self, before: coracle_base::Timestamp, changes: &[coracle_store::Change]) {
         for follower in &mut self.followers {
             let matters = |change: &coracle_store::Change| {
