@@ -1,4 +1,4 @@
-//! One transaction on one root: either refused, or a new root and what changed.
+//! One transaction on one root: either refused, or a new root and its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::root::Root;
 use crate::settlement::write_at;
 use crate::{Applied, Change, Precondition, Refused, Settlement, Transaction, Write};
 
-/// What a transaction came to.
+/// The result of a transaction.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) applied: Applied,
@@ -60,7 +60,7 @@ fn check_preconditions(root: &Root, preconditions: &[Precondition]) -> Result<()
     Ok(())
 }
 
-/// Watchers are told of a key once a revision, so a transaction writes it once.
+/// Watchers get one event for each key and revision, so a transaction may write a key only once.
 fn check_keys(writes: &[Write]) -> Result<(), Refused> {
     let mut keys = BTreeSet::new();
     match writes.iter().map(Write::key).find(|key| !keys.insert(*key)) {
@@ -75,7 +75,7 @@ struct Draft {
     root: Root,
     changes: Vec<Change>,
     pools_changed: bool,
-    /// What settlements write into the `Put` of an index.
+    /// The settled values for each `Put`, by its index.
     settled: BTreeMap<usize, Vec<Settled>>,
 }
 
@@ -160,7 +160,7 @@ impl Draft {
     }
 }
 
-/// Tells of an object that an earlier version let in: every member keeps it, and readers get what can be read of it.
+/// Logs an unreadable object that an earlier version accepted. Every member keeps it, and readers get its readable parts.
 pub(crate) fn tell_unreadable(object: &Object) {
     if !object.is_readable() {
         let key = object.key();
@@ -168,7 +168,7 @@ pub(crate) fn tell_unreadable(object: &Object) {
     }
 }
 
-/// A body and attributes with what was settled in them.
+/// A body and attributes with the settled values filled in.
 fn fill_in(body: &[u8], attributes: &Attributes, settled: Vec<Settled>) -> Option<(Bytes, Attributes)> {
     let mut object: Value = serde_json::from_slice(body).ok()?;
     let mut attributes = attributes.clone();

@@ -1,6 +1,6 @@
 //! Typed views of objects, decoded once and shared by all views of a store.
 //!
-//! A cache changes no result: what falls out of it is decoded again.
+//! A cache changes no result: an evicted value is decoded again.
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::registries::Registries;
 
-/// How much larger than the body a decoded object and its entry are, roughly: with all that it has, and with what a type of its own reads.
+/// The rough size of a decoded object with its entry, as a multiple of its body: for a whole object, and for a partial type.
 const WHOLE_FACTOR: usize = 4;
 const READ_FACTOR: usize = 1;
 

@@ -14,7 +14,7 @@ use crate::CodecError;
 pub(crate) use entry::{check_entry_version, decode_entry, encode_entry};
 pub(crate) use snapshot::{decode_snapshot, digest, encode_snapshot};
 
-/// Writes what names objects.
+/// Writes the keys of objects.
 trait WriteKeys {
     fn resource(&mut self, resource: &GroupResource);
     fn key(&mut self, key: &ObjectKey);
@@ -41,7 +41,7 @@ impl WriteKeys for Writer {
     }
 }
 
-/// Reads what [`WriteKeys`] wrote.
+/// Reads the output of [`WriteKeys`].
 trait ReadKeys {
     fn revision(&mut self) -> Result<Revision, Damage>;
     fn body(&mut self) -> Result<Bytes, Damage>;

@@ -1,4 +1,4 @@
-//! The replicated integers: which value of which pool is held by whom.
+//! The replicated pools of integers, with the owner of each value.
 //!
 //! Choosing is deterministic: a cursor behind the last value given out, so that a value that was given back is used again late.
 
@@ -56,7 +56,7 @@ impl Pools {
             }
             Want::Any => state.free(pool, step).ok_or_else(|| Refused::Exhausted(pool.name.clone()))?,
         };
-        // A value that was asked for does not move the cursor: it says nothing about what is free around it.
+        // A requested value does not move the cursor, because it says nothing about free values nearby.
         let cursor = if want == Want::Any { value.saturating_add(step) } else { state.cursor };
         self.hold(&pool.name, cursor, value, Arc::new(owner.clone()));
         Ok(Chosen { value, is_new: true })

@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::pools::Pools;
 
-/// What the name of an index begins with that goes by a label instead of an attribute.
+/// The name prefix of an index over a label instead of an attribute.
 const LABELS: &str = "metadata.labels.";
 
 /// The state at one revision.
@@ -24,7 +24,7 @@ pub(crate) struct Root {
     indexed: Arc<[(String, String)]>,
     /// A resource stays here when its last object is gone, for its last change: there are as many as kinds were ever stored.
     tables: OrdMap<Arc<GroupResource>, Arc<Table>>,
-    /// Who names an owner.
+    /// The dependents of each owner.
     owned: OrdMap<Uid, OrdSet<Arc<ObjectKey>>>,
     /// Uids are unique: the API server draws them.
     uids: OrdMap<Uid, Arc<ObjectKey>>,
@@ -93,7 +93,7 @@ impl Root {
         self.indexed.iter().any(|(r, a)| *r == name && a == attribute)
     }
 
-    /// Puts an object in place; `revision` is the change's. Returns what was there.
+    /// Puts an object in place; `revision` is the change's. Returns the old object.
     pub(crate) fn put(&mut self, object: Arc<Object>, revision: Revision) -> Option<Arc<Object>> {
         let table = self.table_mut(&object.key().resource);
         table.last_change = revision;
@@ -110,7 +110,7 @@ impl Root {
         old
     }
 
-    /// Takes an object away; `revision` is the change's. Returns what was there.
+    /// Takes an object away; `revision` is the change's. Returns the old object.
     pub(crate) fn remove(&mut self, key: &ObjectKey, revision: Revision) -> Option<Arc<Object>> {
         self.object(key)?;
         let table = self.table_mut(&key.resource);
@@ -125,7 +125,7 @@ impl Root {
         self.table_mut(resource).last_change = revision;
     }
 
-    /// The last change of a resource; what was declared forgotten may have changed anything.
+    /// The last change of a resource. A forgotten revision may have changed any resource.
     pub(crate) fn last_change(&self, resource: &GroupResource) -> Revision {
         self.table(resource).map_or(self.compacted, |table| table.last_change.max(self.compacted))
     }
@@ -274,7 +274,7 @@ impl Table {
     }
 }
 
-/// What an index goes by: an attribute, or a label by `metadata.labels.` and its key.
+/// An object's value in an index: an attribute, or a label by `metadata.labels.` and its key.
 fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
     match attribute.strip_prefix(LABELS) {
         Some(label) => object.metadata().labels.get(label).map_or("", String::as_str),

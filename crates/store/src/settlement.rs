@@ -6,9 +6,9 @@ use coracle_api::ObjectKey;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// A named set of integers that owners hold exclusively: service addresses, node ports, pod ranges of nodes.
-/// Values are `low..=high`; a pool comes into being with its first settlement. Who settles says the range each time:
-/// what lies outside a narrowed range stays held.
+/// A named set of integers that owners hold exclusively: service addresses, node ports, pod ranges of nodes. Values are
+/// `low..=high`; a pool comes into being with its first settlement. Each settlement states the range, and values
+/// outside a narrowed range stay held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     /// The name, as in `service-addresses`.
@@ -49,7 +49,7 @@ pub enum Settlement {
     Allocate {
         /// Which pool.
         pool: Pool,
-        /// Who holds the value: released by `Release`, or when the store deletes the object of this key.
+        /// The value's owner. A `Release` or the deletion of this object frees the value.
         owner: ObjectKey,
         /// Which value.
         want: Want,

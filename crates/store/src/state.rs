@@ -13,12 +13,12 @@ use crate::root::Root;
 use crate::window::Window;
 use crate::{Applied, Entry, Refused, Transaction, View, codec};
 
-/// Bounds of a store. The same on every member: the window is derived state, but its bounds decide what 410 means.
+/// Bounds of a store. The same on every member: the window is derived state, but its bounds decide when a watch gets 410.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// How long the window keeps a change.
     pub window: Duration,
-    /// How many bytes the window keeps at most: bodies, and an estimate of what keeping a change costs beyond its body.
+    /// How many bytes the window keeps at most: bodies, and an estimated overhead for each change.
     pub window_bytes: usize,
     /// How many bytes the typed views in the cache take at most, each estimated at four times its body.
     pub cache_bytes: usize,
@@ -34,7 +34,7 @@ impl Default for StoreOptions {
             cache_bytes: 64 << 20,
             indexed: vec![
                 ("pods".into(), "spec.nodeName".into()),
-                // Every connection to a service's address looks the service up by it, then its slices, and who comes from where.
+                // Every connection to a Service looks up the Service by address, then its slices and the calling pod.
                 ("services".into(), "spec.clusterIP".into()),
                 ("endpointslices.discovery.k8s.io".into(), "metadata.labels.kubernetes.io/service-name".into()),
                 ("pods".into(), "status.podIP".into()),
@@ -88,8 +88,8 @@ impl Store {
         View::new(self.root.clone(), self.time, self.window.clone(), self.cache.clone())
     }
 
-    /// Adds to the revision and forgets the past: what a cluster that was restored from a backup does (by 1,000,000,000),
-    /// so that a client that saw revisions beyond the backup is told to list again instead of seeing time go back.
+    /// Raises the revision and forgets the past. A restored cluster does so by 1,000,000,000. A client that saw later
+    /// revisions then lists again instead of seeing time go back.
     pub fn bump(&mut self, by: u64) {
         let mut root = Root::clone(&self.root);
         root.revision = Revision(root.revision.0.saturating_add(by));
@@ -133,7 +133,7 @@ impl Entry {
         codec::encode_entry(self)
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode_entry(bytes)
     }

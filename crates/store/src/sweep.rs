@@ -1,7 +1,7 @@
-//! Looking at every object of some resources, a slice at a time: what a new leader begins with.
+//! Visits every object of some resources, one slice at a time. A new leader starts with such a sweep.
 //!
-//! It keeps a place, not a state: each slice is of the view that it is given. What changes meanwhile is told to whoever sweeps
-//! in the usual way, so that nothing is missed.
+//! A sweep keeps only a position, and reads each slice from the given view. The caller observes concurrent changes as usual,
+//! so it misses nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use coracle_api::{GroupResource, Object};
 
 use crate::View;
 
-/// How far the objects of some resources have been looked at.
+/// The position of a sweep over some resources.
 #[derive(Clone, Debug, Default)]
 pub struct Sweep {
     resources: VecDeque<GroupResource>,

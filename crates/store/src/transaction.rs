@@ -1,4 +1,4 @@
-//! What is proposed: the reads a write depends on, the writes, and the settlements made when it is applied.
+//! A transaction: the reads a write depends on, the writes, and the settlements made when it is applied.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Settlement;
 
-/// What a write depends on.
+/// A condition that a write depends on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Precondition {
     /// There is no such object.
@@ -38,7 +38,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// What is written.
+    /// The written key.
     pub fn key(&self) -> &ObjectKey {
         match self {
             Self::Put { key, .. } | Self::Delete { key } => key,
@@ -49,12 +49,11 @@ impl Write {
 /// All or nothing: either every precondition and settlement holds and every write is done, or nothing happens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// What must hold.
+    /// The conditions that must hold.
     pub preconditions: Vec<Precondition>,
-    /// What is written, each key once. A `Put` of the same bytes and attributes that are there changes nothing and makes
-    /// no revision.
+    /// The writes, each key once. A `Put` of the same bytes and attributes that are there changes nothing and makes no revision.
     pub writes: Vec<Write>,
-    /// What is settled at apply, in order.
+    /// The settlements to make at apply, in order.
     pub settlements: Vec<Settlement>,
     /// A controller's transaction carries the term of the leader that made it and is refused in any other.
     pub term: Option<u64>,
@@ -71,7 +70,7 @@ impl Transaction {
     }
 }
 
-/// What the log carries.
+/// The payload of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The leader's wall time, never less than that of the entry before.
@@ -80,7 +79,7 @@ pub struct Entry {
     pub transactions: Vec<Transaction>,
 }
 
-/// What a transaction did.
+/// The result of an applied transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// The store's revision after it. When nothing changed it is the revision before.
@@ -101,7 +100,7 @@ pub enum Refused {
     /// An object was written since it was read.
     #[error("{0} was modified")]
     Modified(ObjectKey),
-    /// An object that must not be going away (a Namespace, for what is created in it) is going away.
+    /// A required object is terminating, such as the Namespace of a new object.
     #[error("{0} is being deleted")]
     Terminating(ObjectKey),
     /// A pool has nothing left.
@@ -123,8 +122,8 @@ pub enum Refused {
         /// The value.
         value: u64,
     },
-    /// The transaction itself is wrong: it writes a key twice, a body is no object, or a settlement names a place that
-    /// cannot be written. Who prepared it has a defect; every member refuses it alike.
+    /// The transaction is invalid: it writes a key twice, a body is no object, or a settlement names an unwritable
+    /// place. The preparing code has a defect, and every member refuses it alike.
     #[error("the write of {0} is malformed")]
     Malformed(ObjectKey),
     /// The transaction was made in another term.
@@ -138,8 +137,7 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// Whether the state has moved on since the transaction was prepared: prepared again it may be applied, or finds out
-    /// itself what is wrong.
+    /// Whether the state has changed since the transaction was prepared. Preparing it again then succeeds or finds the real problem.
     pub fn moved_on(&self) -> bool {
         matches!(self, Self::Exists(_) | Self::Gone(_) | Self::Modified(_) | Self::Taken { .. })
     }

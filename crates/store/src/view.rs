@@ -1,4 +1,4 @@
-//! What everybody reads: an immutable state at a revision, cheap to clone, with its indexes and the watch window behind it.
+//! The view for readers: an immutable state at a revision, cheap to clone, with its indexes and the watch window behind it.
 
 use std::sync::Arc;
 use std::{fmt, iter};
@@ -28,7 +28,7 @@ pub struct Expired {
 pub struct Change {
     /// The revision that made it.
     pub revision: Revision,
-    /// The object before; `None` when it was created. Of a deletion it has the deletion's revision, as watchers are told of it.
+    /// The object before; `None` when it was created. For a deletion it carries the deletion's revision, as watchers see it.
     pub old: Option<Arc<Object>>,
     /// The object after; `None` when it was deleted.
     pub new: Option<Arc<Object>>,
@@ -144,8 +144,8 @@ impl View {
         self.root.by_uid(uid)
     }
 
-    /// The objects of a resource one of whose indexed attributes has this value (pods by `spec.nodeName`), or a label by
-    /// `metadata.labels.` and its key; the empty value stands for an absent one too. `None` when the attribute is not indexed: then list and filter.
+    /// The objects with this value of an indexed attribute, such as pods by `spec.nodeName`. Name a label as `metadata.labels.` and its key. The
+    /// empty value also matches an absent one. `None` when the attribute is not indexed: then list and filter.
     pub fn by_attribute<'a>(
         &'a self,
         resource: &GroupResource,
@@ -169,20 +169,20 @@ impl View {
         Ok(Self::new(step.root.clone(), step.time, Arc::new(window), self.cache.clone()))
     }
 
-    /// The changes of a resource after a revision, oldest first, up to this view's revision.
-    /// Each transaction's changes have its revision; a resource without changes gives an empty list.
-    /// Only what was trimmed of this very resource expires a revision, so that a watcher of a quiet resource never does.
+    /// The changes of a resource after a revision, oldest first, up to this view's revision. Each transaction's changes
+    /// have its revision; a resource without changes gives an empty list. Only trimmed changes of this resource expire a
+    /// revision, so a watch of a quiet resource never expires.
     pub fn changes_after(&self, resource: &GroupResource, after: Revision) -> Result<Vec<Change>, Expired> {
         self.window.changes_after(resource, after)
     }
 
-    /// The revision of the last change of a resource (zero when it never changed, a bump's where it came later): what a watcher compares to know whether to look.
+    /// The revision of a resource's last change or of a later bump; zero if it never changed. Watchers compare it to skip needless polls.
     pub fn last_change(&self, resource: &GroupResource) -> Revision {
         self.root.last_change(resource)
     }
 
     /// A typed, read-only view of an object, out of a cache that is bounded in bytes and shared by all views of a store.
-    /// An object that does not decode is a defect of who wrote it; it is logged and `None`.
+    /// An object that does not decode is a defect of its writer; it is logged and `None`.
     pub fn decode<T: DeserializeOwned + Send + Sync + 'static>(&self, object: &Arc<Object>) -> Option<Arc<T>> {
         self.cache.decode(object)
     }
@@ -192,13 +192,13 @@ impl View {
         self.decode(self.object(key)?)
     }
 
-    /// What a transaction would come to in this state; nothing is kept of it, and the leader's term is not looked at.
+    /// Applies a transaction to this state as a dry run, without checking the leader's term.
     pub fn try_out(&self, transaction: &Transaction) -> Result<Applied, Refused> {
         let term = transaction.term.unwrap_or_default();
         attempt(&self.root, term, transaction).map(|outcome| outcome.applied)
     }
 
-    /// The values of a pool that are held, and by whom.
+    /// The held values of a pool, with their owners.
     pub fn allocations(&self, pool: &str) -> Vec<(u64, ObjectKey)> {
         self.root.pools.values(pool).map(|(value, owner)| (value, ObjectKey::clone(owner))).collect()
     }

@@ -13,9 +13,8 @@ use imbl::{OrdMap, Vector};
 use crate::root::Root;
 use crate::{Change, Expired};
 
-/// What a step, and each change in it, costs beyond bodies: the nodes of persistent maps that it does not share with the
-/// step before, and what was read out of the object. A step of one change was measured at 6.5 KiB. Without it a window of
-/// small objects would take many times its bound.
+/// The overhead of a step and of each change: unshared nodes of the persistent maps, and the data parsed from the object.
+/// A step of one change was measured at 6.5 KiB. Without it a window of small objects would take many times its bound.
 const CHANGE_OVERHEAD: usize = 3072;
 
 /// The kept past of a store.
@@ -24,7 +23,7 @@ pub(crate) struct Window {
     /// By revision. The first is the oldest state that is kept; its own changes are not.
     steps: Vector<Arc<Step>>,
     changes: OrdMap<Arc<GroupResource>, Arc<ResourceWindow>>,
-    /// No change up to here is told of, of any resource.
+    /// The window has no change up to this revision, for any resource.
     compacted: Revision,
     bytes: usize,
 }
@@ -53,7 +52,7 @@ impl Window {
         Self { steps: Vector::unit(Arc::new(step)), changes: OrdMap::new(), compacted, bytes: 0 }
     }
 
-    /// Takes in what one transaction changed.
+    /// Adds the changes of one transaction.
     pub(crate) fn push(&mut self, time: Timestamp, root: Arc<Root>, changes: Vec<Change>) {
         let mut resources: Vec<Arc<GroupResource>> = Vec::new();
         let mut bytes = CHANGE_OVERHEAD;
@@ -70,7 +69,7 @@ impl Window {
         self.steps.push_back(Arc::new(Step { time, root, resources, bytes }));
     }
 
-    /// Forgets what is over the bounds at a time; the latest state always stays.
+    /// Drops the steps beyond the bounds. The latest state always stays.
     pub(crate) fn trim(&mut self, now: Timestamp, kept: Duration, bytes_max: usize) {
         while let Some(next) = self.steps.get(1)
             && (self.bytes > bytes_max || next.time + kept < now)

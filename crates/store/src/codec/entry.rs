@@ -1,4 +1,4 @@
-//! What the log carries. The log has checksums of its own, so an entry has none.
+//! The encoding of log entries. The log has checksums of its own, so an entry has none.
 
 use bytes::Bytes;
 use coracle_base::Timestamp;

@@ -1,7 +1,7 @@
 //! The whole state in one piece: objects, counters and settlements, then the window, then a SHA-256 over all of it.
 //!
-//! The window goes from the newest change to the oldest and carries only what each change took away: what it put in place is
-//! what stands there when one undoes from the newest on. Allocations of earlier revisions are not carried.
+//! The encoded window runs from the newest change to the oldest, and holds only the old objects. Undoing the changes in that
+//! order recovers the new ones. Allocations of earlier revisions are not carried.
 
 use std::sync::Arc;
 
@@ -152,7 +152,7 @@ fn write_window(w: &mut Writer, window: &Window) {
     }
 }
 
-/// A step that was undone: what it changed and what it put in place.
+/// An undone step, with its changed keys and their new objects.
 struct Undone {
     revision: Revision,
     time: Timestamp,

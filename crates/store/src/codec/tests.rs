@@ -124,7 +124,7 @@ proptest! {
         let mut bytes = entry().encode().to_vec();
         *index.get_mut(&mut bytes) = byte;
         if let Ok(entry) = Entry::decode(&bytes) {
-            // Whatever it says, applying it is no panic either.
+            // Applying any decoded entry must not panic either.
             let _ = Store::new(StoreOptions::default()).apply(3, &entry);
         }
     }

@@ -1,4 +1,4 @@
-//! Random transactions against a plain map: whatever happens, the store says what the map says.
+//! Random transactions against a plain map: the store must always agree with the map.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{Change, Pool, Precondition, Render, Settlement, Want, Write};
 const POOL: &str = "numbers";
 const POOL_SIZE: u64 = 4;
 
-/// One transaction, in the model's words; revisions are chosen relative to what is there.
+/// One transaction, in the model's words; revisions are chosen relative to the current state.
 #[derive(Clone, Debug)]
 struct Step {
     seconds: i64,
@@ -44,7 +44,7 @@ enum Settle {
     Release(u64),
 }
 
-/// What is there: the revision and the body as it was put.
+/// The model's objects: the revision and the body as it was put.
 type Objects = BTreeMap<ObjectKey, (Revision, Bytes, Attributes)>;
 
 #[derive(Clone, Debug, Default)]
@@ -155,7 +155,7 @@ impl Model {
         }
     }
 
-    /// Does what was applied; the value that was chosen is read out of the object.
+    /// Repeats an applied transaction in the model, and reads the settled value from the object.
     fn follow(&mut self, transaction: &Transaction, applied: &Applied) {
         let before = (self.objects.clone(), self.held.clone());
         let next = Revision(self.revision.0 + 1);
@@ -210,7 +210,7 @@ fn objects(view: &View) -> Objects {
     listed.map(|o| (o.key().clone(), (o.revision(), o.body().clone(), o.attributes().clone()))).collect()
 }
 
-/// What a watcher has that knew `before` and was told of these changes.
+/// The state of a watcher that knew `before` and received these changes.
 fn told(mut before: Objects, changes: Vec<Change>) -> Objects {
     for change in changes {
         let key = change.object().unwrap().key().clone();
@@ -229,7 +229,7 @@ fn of(resource: &GroupResource, objects: &Objects) -> Objects {
     objects.iter().filter(|(key, _)| key.resource == *resource).map(|(k, v)| (k.clone(), v.clone())).collect()
 }
 
-/// Every kept revision is what it was, and a watcher from there arrives at the present.
+/// Every kept revision is unchanged, and a watcher from there arrives at the present.
 #[track_caller]
 fn assert_past_holds(view: &View, past: &[Model]) {
     let present = &past.last().unwrap().objects;

@@ -1,4 +1,4 @@
-//! What transactions do, by example.
+//! Examples of transactions and their effects.
 
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES, PODS, SERVICES};
 use coracle_api::{Attributes, ObjectKey, Uid, canonical_json};
