@@ -1,4 +1,4 @@
-//! Who may do what, asked with the real kubectl: roles, bindings, impersonation, and what a refusal says.
+//! Authorization with the real kubectl: roles, bindings, impersonation, and the messages of refusals.
 
 use expect_test::expect;
 

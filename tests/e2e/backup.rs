@@ -1,4 +1,4 @@
-//! Backing up, restoring and recovering a cluster, as who lost a machine does it.
+//! Backing up, restoring and recovering a cluster, as after the loss of a machine.
 
 use std::fs;
 

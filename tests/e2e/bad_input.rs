@@ -1,4 +1,4 @@
-//! What is wrong is answered with the code, the reason and the message that Kubernetes gives, and changes nothing.
+//! An invalid request is answered with the code, the reason and the message that Kubernetes gives, and changes nothing.
 
 use expect_test::{Expect, expect};
 use serde_json::json;

@@ -1,6 +1,6 @@
-//! How pods behave, whatever runs them: one suite on the scripted runtime, on WebAssembly and on Docker Engine.
+//! Pods behave alike on every runtime: one suite on the scripted runtime, on WebAssembly and on Docker Engine.
 //!
-//! The manifests are the same in all three. What differs is what the images are: scripts, modules, or file systems with a program.
+//! The manifests are the same in all three. Only the images differ: scripts, modules, or file systems with a program.
 
 use std::time::{Duration, Instant};
 
@@ -33,7 +33,7 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
     cluster.request(Request::new(Method::Get, path, UserInfo::default())).await.value()
 }
 
-/// Waits until what is at a path is as `holds` says; the last answer says in a failure what was there instead.
+/// Waits until the object at a path meets `holds`. A failure shows the last answer.
 async fn until(cluster: &Cluster, path: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {

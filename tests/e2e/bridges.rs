@@ -1,5 +1,5 @@
-//! Containers of two hosts, each with an Engine of its own: Services and pods by their addresses over TCP and UDP, and policies for what
-//! crosses no node.
+//! Containers of two hosts, each with its own Engine. The tests reach Services and pods by address over TCP and UDP, and check
+//! node-local policies.
 
 use crate::harness::{Cluster, Docker, Engine, Hosts, Ran, eventually};
 use crate::tests;
@@ -10,8 +10,7 @@ tests! {
 
 const IMAGE: &str = "coracle.test/datagrams:1";
 
-/// On the second host a pod that answers at a port of each protocol, and its Service; on the first one those who ask, and one of the same
-/// kind on their own bridge.
+/// The second host has a TCP and UDP server with its Service. The first has the clients, and another server on their bridge.
 const APPLICATION: &str = "
 apiVersion: v1
 kind: Pod
@@ -197,7 +196,7 @@ spec:
         Err(_) => Ok(()),
     });
     world.answers("friend", "near", &tcp, &udp);
-    // To the outside: a server on what joins the hosts, which is none of them.
+    // The outside is a server on the hub between the hosts.
     let _outside = world.hosts.serve_on_hub(9099);
     let beyond = format!("{}:9099", Hosts::HUB);
     let reached = |pod: &str| world.page(pod, &beyond);

@@ -1,4 +1,4 @@
-//! What the program does for its user: starting, finding, stopping, and saying in a line why not.
+//! The command line: starting, finding, stopping, and saying in a line why not.
 
 use std::fs;
 use std::path::Path;
@@ -159,7 +159,7 @@ fn images_can_be_managed_without_a_cluster(cluster: &Cluster) {
     assert_eq!(image(&["rm", "job:v1"]).fails(), "error: image \"job:v1\" not found\n");
 }
 
-/// The same pods run again, and what was written is there.
+/// The same pods run again, and the earlier writes survive.
 fn comes_back(cluster: &Cluster, before: &[String]) {
     cluster.kubectl("wait --for=condition=Available deployment/express-api-deployment --timeout=60s");
     cluster.wait(

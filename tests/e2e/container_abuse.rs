@@ -1,5 +1,5 @@
-//! Containers that take more than their share, and commands that cannot run in them: each is held within its bounds and told of, and a
-//! neighbour on the same node notices nothing.
+//! Containers that take more than their share, and commands that cannot run in them. The node bounds and reports each, and a neighbour
+//! on the same node notices nothing.
 
 use serde_json::{Value, json};
 
@@ -16,9 +16,9 @@ tests! {
     limits_of_a_whole_pod_are_refused_with_their_name: [Kubectl, Docker],
 }
 
-/// What a container's log may take in Docker's folder: two files of 10 MiB, and what is written before the next one is begun.
+/// The most bytes of a container's log in Docker: two files of 10 MiB, plus the overshoot before a rotation.
 const DOCKER_LOG_MAX: u64 = 24 << 20;
-/// What the process may grow by while a container floods its log.
+/// The allowed growth of the process while a container floods its log.
 const MEMORY_MAX: u64 = 64 << 20;
 
 struct Setting {
@@ -90,7 +90,7 @@ fn can_read(path: &str) -> bool {
     std::fs::metadata(path).is_ok()
 }
 
-/// What Docker has on the disk of a container's log.
+/// The size of a container's log on Docker's disk.
 fn size_of_log(path: &str) -> u64 {
     let folder = std::path::Path::new(path).parent().expect("it is in a folder");
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
@@ -201,7 +201,7 @@ fn volumes_in_memory_outlive_containers_and_have_parts() {
     let first = logs(cluster, "parts", |text| text.contains("tmpfs"));
     assert!(first.starts_with("made\nfresh\ntmpfs"), "{first}");
     wait(cluster, "parts", "was restarted", |status| container(status)["restartCount"].as_u64() >= Some(1));
-    // What is in it is there after a restart.
+    // The contents survive a restart.
     logs(cluster, "parts", |text| text.starts_with("made\nx\n"));
     cluster.kubectl("delete pod parts --timeout=30s");
     eventually("nothing of the pod is left", || {

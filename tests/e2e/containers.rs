@@ -137,7 +137,7 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
     assert_eq!(docker.inspect(id, "{{.Id}}"), id, "it is the Engine's own");
     assert_eq!(told["imageID"], docker.inspect(id, "{{.Image}}"));
 
-    // Somebody removes a container: it is started again, and nobody else's is touched.
+    // A user removes a container. The node restarts it and touches no foreign container.
     let label = format!("coracle.dev/pod={}", names[0]);
     let victim =
         docker.containers(&label).into_iter().find(|id| docker.inspect(id, "{{.Name}}").contains("_web_")).unwrap();
@@ -168,7 +168,7 @@ fn pods_that_come_at_once_to_a_new_node_are_each_made_once() {
     for pod_number in 0..PODS {
         wait(&cluster, &format!("together-{pod_number}"), "is ready", is_ready);
     }
-    // An Engine that cannot protect what it runs refuses the first sandbox, and is not asked for that again.
+    // An Engine that cannot protect its containers refuses the first sandbox, and is not asked for that again.
     let names = made.so_far();
     assert!((2 * PODS..=2 * PODS + 1).contains(&names.len()), "{names:?}");
 }

@@ -33,7 +33,7 @@ fn a_full_disk_ends_the_process_with_a_line_and_loses_no_answered_write() {
         let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"a": "x".repeat(200 << 10)}});
         match cluster.http().send("POST", MAPS, "application/json", body.to_string().into_bytes()) {
             Ok(answer) if answer.code == 201 => drop(answered.insert(name)),
-            // Nobody answers once it has ended.
+            // An ended process does not answer.
             other => refused = Some(other),
         }
     }

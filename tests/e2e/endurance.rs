@@ -1,5 +1,5 @@
-//! An hour under everything: three processes that are one cluster, clients of every kind, pods that crash, clients that mean harm, and members that
-//! are killed, sleep, and have a full disk.
+//! The endurance run: an hour of three members under every kind of client, with crashing pods and hostile requests. Members are killed, suspended,
+//! and run out of disk.
 //!
 //! `cargo test --workspace --test e2e -- endure --for 3m` runs it, and no run of the tests does. All the time, and at the end once more:
 //!
@@ -43,13 +43,13 @@ use writers::{Writer, Written, collection, read};
 pub(crate) const COMMAND: &str = "endure";
 /// The names of the members, and of their nodes.
 const NAMES: [&str; 3] = ["first", "second", "third"];
-/// What the program needs of the machine.
+/// The run's requirements on the machine.
 const NEEDS: [Need; 3] = [Need::Kubectl, Need::Program("prlimit"), Need::Members(3)];
 /// How long the members may take to answer when nothing fails any more.
 const HEALING: Duration = Duration::from_mins(1);
 /// The pause before the next try.
 const AGAIN: Duration = Duration::from_millis(200);
-/// What must have happened in a run that tells something.
+/// The occurrences that a meaningful run must have.
 const HAPPENED: [&str; 5] =
     ["writes acknowledged", "events of watches", "commands run", "lines of logs", "hostile requests refused"];
 
@@ -57,10 +57,10 @@ const HAPPENED: [&str; 5] =
 #[derive(Debug, Parser)]
 #[command(name = COMMAND)]
 struct Arguments {
-    /// For how long: 90s, 3m or 1h. What grows is seen from 20 minutes on
+    /// For how long: 90s, 3m or 1h. Growth is checked from 20 minutes on
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
     time: Duration,
-    /// Choose again what a run with this seed chose; when it happens differs all the same
+    /// Repeat the choices of the run with this seed; their timing still differs
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// How many clients of each kind there are
@@ -88,7 +88,7 @@ fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Runs what the arguments say, and prints a table, and a line where something broke.
+/// Runs by the arguments, and prints a table, and a line where something broke.
 pub(crate) fn run() -> ExitCode {
     let arguments = Arguments::parse_from(std::env::args().skip(1));
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
@@ -123,7 +123,7 @@ struct Run<'a> {
     shared: Arc<Shared>,
 }
 
-/// Clients that say at the end what they know to be there.
+/// Clients that finally return the objects that they expect.
 type Knowing<T> = Vec<JoinHandle<Option<BTreeMap<String, T>>>>;
 
 impl<'a> Run<'a> {
@@ -225,7 +225,7 @@ impl<'a> Run<'a> {
         (writers, watchers)
     }
 
-    /// Compares what the clients know with what each member has.
+    /// Compares the clients' expectations with each member's state.
     fn compare(
         &self,
         writers: Knowing<Written>,
@@ -270,7 +270,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Compares everything that was acknowledged with what a member has.
+/// Compares everything that was acknowledged with a member's state.
 async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> Result<(), String> {
     for (name, written) in written {
         let object = present(server, &format!("{}/{name}", collection())).await?;
@@ -293,7 +293,7 @@ async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> R
     }
 }
 
-/// What a member has at a path, once it answers; `None` when there is nothing.
+/// A member's object at a path, once it answers; `None` when there is nothing.
 async fn present(server: &Server, path: &str) -> Result<Option<Value>, String> {
     let deadline = Instant::now() + HEALING;
     loop {

@@ -1,4 +1,4 @@
-//! Docker Engines themselves: one that ends and comes back, one that two clusters share, and what killed clusters leave on it.
+//! Docker Engines themselves: one that ends and comes back, one that two clusters share, and the leftovers of killed clusters.
 
 use serde_json::{Value, json};
 
@@ -51,7 +51,7 @@ fn an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothin
         let node = engine_is_there(&cluster, &docker.node, false);
         let message = condition(&node, "ContainerRuntimeUnhealthy").expect("it was waited for")["message"].as_str();
         assert!(message.is_some_and(|message| message.contains("docker.sock")), "{message:?}");
-        // What needs no Engine runs, old and new; what does waits and says for what.
+        // Old and new WebAssembly pods run. Containers wait and give the reason.
         let seven = format!("seven-{round}");
         create(&cluster, &pod(&seven, "", &never, &wasm("coracle.test/seven:1")));
         wait(&cluster, &seven, "has failed", |status| phase(status, "Failed"));
@@ -108,7 +108,7 @@ fn clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed
     assert_eq!([living_node, kept_node].map(Docker::leftovers), before, "nothing of any other was touched");
     let web = living.get(&format!("{PODS}/web"));
     assert!(is_ready(&web["status"]) && container(&web["status"])["restartCount"] == 0, "{web}");
-    // Who kept its state takes its containers over.
+    // A durable cluster adopts its containers.
     kept.start(&["--docker", kept_node.socket()]);
     let web = wait(&kept, "web", "is ready again", is_ready);
     assert_eq!(container(&web["status"])["restartCount"], 0);

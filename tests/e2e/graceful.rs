@@ -1,5 +1,5 @@
-//! What is planned loses no request: an update, fewer copies, a machine that is drained and stopped, under load by every way to the Service.
-//! A machine that dies takes with it what it was asked at that moment, and nothing later.
+//! Planned changes lose no request on any route to the Service: an update, a scale-down, a drained and stopped machine. A dying machine
+//! loses only its open requests.
 
 use serde_json::{Value, json};
 
@@ -62,7 +62,7 @@ fn what_is_planned_loses_no_request(runs: &Runs) {
         rolled_out();
         pods_are(&machines[0], 4, drained);
     });
-    // Nobody asks the machine itself any more.
+    // No client uses that machine's address any more.
     let load = Load::begin(clients(runs, &machines, &all[..2]));
     assert!(machines[2].signal("INT").success());
     none_failed("the stop of a drained machine", &load.end(""));
@@ -102,7 +102,7 @@ fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
     cluster.kubectl("wait pod/asker --for=condition=Ready --timeout=60s");
 }
 
-/// Clients of the node ports of those that are `asked`, of requests that take a moment, and, by the first, of the Service's name in the cluster.
+/// Clients of the node ports of the `asked` machines, and of slow requests. The first machine also calls the Service by its cluster name.
 fn clients(runs: &Runs, machines: &[Cluster; 3], asked: &[usize]) -> Vec<Client> {
     let kept = if matches!(runs, Runs::Wasm) { Connections::KeptAlive } else { Connections::MadeAnew };
     let client = |machine: usize, port: u16, path: &'static str, connections: Connections| Client {
@@ -134,13 +134,13 @@ fn none_failed(what: &str, answers: &[Answers]) {
     assert!(failures.is_empty(), "{what} failed {} requests beside {answered}: {failures:#?}", failures.len());
 }
 
-/// Waits until there are so many ready copies, none of them on this machine, and none on its way out on another.
+/// Waits until there are `count` ready copies, none of them on this machine, and none on its way out on another.
 #[track_caller]
 fn pods_are(cluster: &Cluster, count: usize, away_from: &str) {
     eventually("the pods are as they should", || {
         let list = cluster.get("/api/v1/namespaces/default/pods?labelSelector=app%3Dexpress-api");
         let pods = list["items"].as_array().expect("a list has items");
-        // What ran on a machine that is gone is on its way out until somebody says that the machine does not come back.
+        // A lost machine's pods stay terminating until a user removes the machine.
         let is_left =
             |pod: &&Value| pod["spec"]["nodeName"] != away_from || pod["metadata"]["deletionTimestamp"].is_null();
         let is_good = |pod: &Value| {

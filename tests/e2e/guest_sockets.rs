@@ -49,7 +49,7 @@ fn import(cluster: &User) {
     cluster.coracle(&["image", "import", "test/sockets:v1", "sockets.wasm"]).ok();
 }
 
-/// Runs the program in a pod to its end; what each container printed.
+/// Runs the program in a pod to its end; returns each container's output.
 fn ask(cluster: &User, name: &str, node: &str, tasks: &[&[&str]]) -> Vec<String> {
     cluster.apply(&pod(name, node, "Never", tasks));
     cluster.wait(&format!("{name} has ended"), &format!("{PODS}/{name}"), |pod| {

@@ -1,4 +1,4 @@
-//! The beginner's walk: apply a Deployment, look at it, break it in the two ways everybody meets first, and heal it.
+//! The beginner's walk: apply a Deployment, look at it, break it in the two most common ways, and heal it.
 
 use std::process::Command;
 use std::time::Duration;
@@ -290,9 +290,8 @@ fn waiting_pod(cluster: &User, reason: &str) -> String {
     })
 }
 
-/// The Events that `describe` shows once `last` is among them, because they are written behind what they tell of. Without
-/// the probe's that came before the server listened, and the scheduler's while the old pods had the cores: whether there
-/// are any depends on the machine.
+/// The Events in `describe` once `last` is among them, because Events lag. Omits early probe failures and scheduling
+/// failures, which depend on the machine.
 fn events(cluster: &User, what: &str, last: &str) -> String {
     eventually_within(Duration::from_mins(1), &format!("the Events of {what} tell of {last}"), || {
         let events = events_now(cluster, what);

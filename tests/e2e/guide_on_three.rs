@@ -133,8 +133,7 @@ impl Walk<'_> {
         self.four_ready("four copies run without the deleted one", |pod| name(pod) != deleted);
     }
 
-    /// Behind Kubernetes' back: a container is killed with its process. A Wasm guest has none: what dies there is the instance that
-    /// answers a request.
+    /// Behind Kubernetes' back: a container is killed with its process. A Wasm guest has none: there the instance of a request dies.
     fn a_copy_that_dies_comes_back(&self) {
         let pod = self.pods().remove(0);
         let died = name(&pod);
@@ -158,7 +157,7 @@ impl Walk<'_> {
         let (greedy, before) = (name(&pod), restarts(&pod));
         let answer = self.cluster().http().get(&format!("{PODS}/{greedy}:3000/proxy/memory/400"));
         assert_eq!(answer.code, 200, "this much it may have: {answer:?}");
-        // By kubectl, which asks once: other clients ask again when nobody answers, and would kill it again.
+        // By kubectl, which asks once: other clients ask again without an answer, and would kill it again.
         self.cluster().run(&["get", "--raw", &format!("{PODS}/{greedy}:3000/proxy/memory/600")]).fails();
         let pods = self.four_ready("the killed copy runs again", |pod| name(pod) != greedy || restarts(pod) > before);
         let again = pods.iter().find(|pod| name(pod) == greedy).expect("it is one of the four");

@@ -1,4 +1,4 @@
-//! What the tests share: their runner, clusters in this process and in others, kubectl, and waiting for what has to become true.
+//! The tests' harness: their runner, clusters in this process and in others, kubectl, and waiting for conditions.
 
 mod address;
 mod cluster;

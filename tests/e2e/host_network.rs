@@ -1,5 +1,5 @@
-//! The host's network: a machine and its containers reach Services and pods by their addresses, through one table and two routes that are
-//! put back when somebody removes them and go with the process.
+//! The host's network: a machine and its containers reach Services and pods by their addresses, through one table and two routes. The
+//! process restores them after a removal, and removes them when it ends.
 //!
 //! Hosts are network namespaces here, and a "container" is one more of them on a bridge of its host.
 
@@ -89,7 +89,7 @@ impl Drop for Container {
     }
 }
 
-/// What `ip netns exec` gives its programs for `/etc/resolv.conf`: the one of a pod in `default`.
+/// Sets the `/etc/resolv.conf` of `ip netns exec` to that of a pod in `default`.
 fn resolver(namespace: &str, server: &str) {
     let folder = format!("/etc/netns/{namespace}");
     fs::create_dir_all(&folder).expect("a folder is made");

@@ -47,7 +47,7 @@ impl Machines {
             let mut member = Cluster::elsewhere();
             let program = machines.hosts.on(host, &crate::harness::program(member.directory()));
             let name = format!("host-{host}");
-            // What is printed is what a person copies.
+            // Use the printed command, as a person would.
             let mut arguments: Vec<&str> = invitation.split_whitespace().skip(1).collect();
             arguments.extend(["--name", &name]);
             member.run_program(program, &arguments);
@@ -75,7 +75,7 @@ impl Machines {
         })
     }
 
-    /// What kubectl says on a host, of that host's own API server.
+    /// The output of kubectl on a host, of that host's own API server.
     #[track_caller]
     fn kubectl(&self, host: usize, arguments: &str) -> String {
         let command: Vec<&str> = ["kubectl"].into_iter().chain(arguments.split_whitespace()).collect();

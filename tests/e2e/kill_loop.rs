@@ -44,7 +44,7 @@ fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod()
             .collect();
         let stopping = StopOnDrop(&stop);
         for _ in 0..KILLS {
-            // Not to wait for anything: the moment is what the test is about.
+            // This sleep waits for nothing: it picks the random moment of the kill.
             std::thread::sleep(LIFE_MAX.mul_f64(rng.f64()));
             cluster.signal("KILL");
             cluster.start(&["--listen", &address]);
@@ -78,7 +78,7 @@ pub(crate) fn write(http: &Http, number: &AtomicU64, stop: &AtomicBool) -> Vec<S
         match http.send("POST", CONFIG_MAPS, "application/json", body.to_string().into_bytes()) {
             Ok(answer) if answer.code == 201 => answered.push(name),
             Ok(_) => {}
-            // Nobody listens: a moment later somebody may.
+            // The server is down and may be back soon.
             Err(_) => std::thread::sleep(Duration::from_millis(10)),
         }
     }

@@ -39,7 +39,7 @@ fn write_through(cluster: &Cluster, name: &str) {
     let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}}).to_string();
     eventually("a write is answered", || {
         match cluster.http().send("POST", CONFIG_MAPS, "application/json", body.clone().into_bytes()) {
-            // What was not answered may have been written.
+            // An unanswered request may have been written.
             Ok(answer) if matches!(answer.code, 201 | 409) => Ok(()),
             other => Err(other),
         }
@@ -107,12 +107,12 @@ impl Watching {
         let mut kubectl = kubectl.stdout(Stdio::piped()).spawn().expect("kubectl starts");
         let lines = BufReader::new(kubectl.stdout.take().expect("it is piped")).lines();
         let mut watch = Self { kubectl, lines };
-        // What is there comes first.
+        // The existing objects come first.
         watch.until("kube-root-ca.crt");
         watch
     }
 
-    /// The names of what came with the same beginning as the last, up to that.
+    /// The received names that share the prefix of `last`, up to `last`.
     fn until(&mut self, last: &str) -> Vec<String> {
         let (beginning, _) = last.rsplit_once('-').expect("a name has a dash");
         let names = self.lines.by_ref().map(|line| line.expect("the watch goes on").replace("configmap/", ""));
@@ -143,7 +143,7 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
     let next = leader(&members, other);
     assert_ne!(next, stopped);
     members[stopped].tell("CONT");
-    // A read through it sees what was written while it was stopped: it asks before it answers.
+    // A read through it sees the writes made while it was stopped: it asks before it answers.
     assert!(config_maps(&members[stopped]).contains("meanwhile"));
     eventually("it follows", || {
         let row = row(&members[one], stopped as u64 + 1);
@@ -288,7 +288,7 @@ fn a_token_that_does_not_hold_lets_nobody_in_and_says_why() {
     cluster.coracle(&["token", "revoke", &good]).ok();
     assert!(join(&good).contains("nobody here knows it"));
     drop(member);
-    // A token is no way to the data: neither as a bearer token nor as what a Secret of its name would tell.
+    // A join token gives no access to data, neither as a bearer token nor through its Secret.
     let (_, credential) = good.rsplit_once("::").expect("a token has two parts");
     let asked = cluster.run(&["get", "secrets", "-A", "--token", credential, "--kubeconfig", "/dev/null"]);
     assert!(asked.code != Some(0), "{asked:?}");

@@ -14,7 +14,7 @@ tests! {
 
 /// An image with a program that talks in datagrams.
 const IMAGE: &str = "coracle.test/datagrams:1";
-/// What the container of processes does: it reads what a guest wrote, asks two guests, and answers two others at the pod's loopback.
+/// The Docker container's script. It reads a guest's file, calls two guests, and answers two others on the pod's loopback.
 const SIDE: &str = "until test -f /shared/note; do sleep 0.1; done; cat /shared/note
     until echo tcp | busybox nc 127.0.0.1 7000; do sleep 0.1; done
     until datagrams ask 127.0.0.1:7001 udp; do sleep 0.1; done
@@ -52,7 +52,7 @@ fn prints(cluster: &User, container: &str, expected: &[&str]) {
     });
 }
 
-/// Waits until these containers are ready after so many restarts; the pod.
+/// Waits until these containers are ready with these restart counts, and returns the pod.
 #[track_caller]
 fn ready(cluster: &User, containers: &[(&str, u32)]) -> Value {
     wait(cluster, "mixed", &format!("has {containers:?} ready"), |status| {

@@ -1,4 +1,4 @@
-//! Names from outside the cluster, asked through to a real resolver; and what a Service or an Ingress cannot be, or leads nowhere.
+//! Outside names through a real resolver, and Services and Ingresses that are invalid or lead nowhere.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -153,7 +153,7 @@ fn names_from_outside_are_asked_for_once_and_a_resolver_that_is_gone_harms_nobod
     assert_eq!(resolver.names("gone.default"), 0, "the cluster's own names are never asked for outside");
     assert_eq!(ask(server, "garbage.example"), (SERVFAIL, None));
     inside();
-    // More questions than are asked at a time, which nobody answers: each fails, most at once, and names of the cluster are answered.
+    // More unanswered queries than the bound allows: each fails, most at once, and names of the cluster are answered.
     let asking = socket();
     for number in 0..800_u16 {
         asking.send_to(&question(number, &format!("silent.n{number}.example")), server).expect("it is sent");
@@ -166,7 +166,7 @@ fn names_from_outside_are_asked_for_once_and_a_resolver_that_is_gone_harms_nobod
     let length = asking.recv(&mut buffer).expect("questions beyond the bound fail at once");
     assert_eq!(read(&buffer[..length]).0, SERVFAIL);
     assert!(resolver.names("silent.") <= 512, "{} questions were asked outside", resolver.names("silent."));
-    // Connections that say nothing, or something that is no question, are in nobody's way.
+    // Silent or garbled connections block no other client.
     let silent: Vec<TcpStream> = (0..300).filter_map(|_| TcpStream::connect(server).ok()).collect();
     for (index, mut stream) in silent.iter().enumerate() {
         let _ = stream.write_all(&[0, 2, 0xff, u8::try_from(index % 256).unwrap_or(0)][..index % 5]);
@@ -194,7 +194,7 @@ fn service(name: &str, spec: Value) -> Value {
     json!({"kind": "Service", "apiVersion": "v1", "metadata": {"name": name}, "spec": spec})
 }
 
-/// The fields of a refusal, and what it says.
+/// The fields of a refusal, and its message.
 #[track_caller]
 fn refused(cluster: &User, path: &str, body: &Value, expected: Expect) {
     let answer = cluster.http().json("POST", path, body);
@@ -273,7 +273,7 @@ fn services_that_cannot_be(cluster: &User) {
         "]],
     );
     assert_eq!(cluster.http().get(&format!("{SERVICES}/s")).code, 404, "nothing was written");
-    // What a refused one asked for is free.
+    // The port of a refused Service stays free.
     assert_eq!(cluster.http().json("POST", SERVICES, &service("second", node_port(31778))).code, 201);
 }
 

@@ -78,7 +78,7 @@ fn pods_are_reached_by_name_from_pods_and_through_port_forward_from_the_machine(
 
 fn names_lead_to_ready_pods(cluster: &Embedded) {
     let front = format!("{}:{NODE_PORT}", cluster.ip());
-    // What a pod gets when it asks `http://NAME/`.
+    // The response that a pod gets from `http://NAME/`.
     let fetched = |name: &str| http_get(&front, &format!("/fetch?{name}"));
     let address = cluster.kubectl("get service web -o jsonpath={.spec.clusterIP}");
     eventually("the node port answers", || http_get(&front, "/"));

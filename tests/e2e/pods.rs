@@ -99,7 +99,7 @@ fn events(cluster: &User, pod: &str) -> String {
     events.into_iter().map(line).collect()
 }
 
-/// The same once this text is in them: they are written behind what they tell of.
+/// The same once they contain this text, because Events lag.
 #[track_caller]
 fn events_until(cluster: &User, pod: &str, text: &str) -> String {
     eventually(&format!("the Events of {pod} tell of {text}"), || {

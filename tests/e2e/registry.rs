@@ -1,4 +1,4 @@
-//! Images of registries, open and private: the guide's new version that nobody may pull at first.
+//! Images of registries, open and private: the guide's new version that the cluster may not pull at first.
 
 use coracle::Registries;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! A rolling update under load: nobody who asks the Service notices it.
+//! A rolling update under load: no client of the Service notices it.
 
 use crate::harness::{Client, Connections, Embedded, Load};
 use crate::tests;

@@ -180,7 +180,7 @@ fn the_dns_answers_for_the_cluster(cluster: &Embedded) {
         let (code, count, _) = ask(server, "backend.default.svc.cluster.local", 28);
         assert_eq!((code, count), (0, 0), "it has no address of version 6");
     }
-    // A flood of what is no question does no harm.
+    // A flood of invalid packets does no harm.
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
     for index in 0..5_000_u32 {
         let mut garbage = index.to_be_bytes().repeat(1 + index as usize % 60);

@@ -17,8 +17,7 @@ tests! {
     probes_and_hooks_may_be_commands: [Kubectl],
 }
 
-/// A program that stays when it has no arguments of its own, prints them when it has, copies its input when it is called `cat`, and ends with 3 when
-/// it is called `fail`.
+/// A program that keeps running without arguments, and otherwise prints them. As `cat` it copies its input, and as `fail` it exits with 3.
 pub(crate) const PROGRAM: &str = r#"
 (module
   (import "wasi_snapshot_preview1" "fd_write" (func $fd_write (param i32 i32 i32 i32) (result i32)))
@@ -139,7 +138,7 @@ fn who_is_attached_writes_what_the_container_reads() {
         cluster.apply(&pod.to_string());
         cluster.kubectl(&format!("wait --for=condition=Ready pod/{name} --timeout=30s"));
     }
-    // The first who is attached to this one is the last: the program's input ends with theirs.
+    // With `stdinOnce`, the program's input ends with its first client's.
     let attached = cluster.run_with(&["attach", "-i", "once"], &[], Some("hello\n"));
     assert!(attached.ok().contains("hello"));
     cluster.wait("the program has ended", "/api/v1/namespaces/default/pods/once", |pod| {

@@ -14,7 +14,7 @@ tests! {
     a_pods_terminal_is_left_and_returned_to_and_ctrl_c_ends_its_program: [Kubectl, Terminal],
 }
 
-/// Somebody with kubectl at a terminal.
+/// A user with kubectl at a terminal.
 struct Typist {
     kubectl: Child,
     screen: PathBuf,

@@ -1,4 +1,4 @@
-//! `kubectl top`: what pods and nodes use, as any machine of a cluster tells it.
+//! `kubectl top`: the usage of pods and nodes, from any machine of a cluster.
 
 use serde_json::json;
 
@@ -23,7 +23,7 @@ fn used(cluster: &User, what: &str, name: &str) -> Result<(u64, u64), String> {
     amount("m").zip(amount("Mi")).ok_or_else(|| format!("{ran:?}"))
 }
 
-/// Waits until a pod uses what it is limited to, 300 thousandths of a core.
+/// Waits until a pod uses its limit, 300 thousandths of a core.
 #[track_caller]
 fn at_its_limit(cluster: &User, pod: &str) -> u64 {
     // Over a window in which it began it used less; how exact the limit is, is measured elsewhere.

@@ -1,12 +1,11 @@
-//! Says where the descriptions of the interfaces are that the guests use: those of WASI come with the crates of wasmtime that the
-//! repository's own workspace has, and the others from its folder `wit`.
+//! Locates the WIT files of the guests. WASI's come with the workspace's wasmtime crates, and the others are in the folder `wit`.
 
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A crate and where its descriptions lie; what others need comes first.
+/// A crate and where its descriptions lie; dependencies come first.
 const SHIPPED: [(&str, &str); 3] = [
     ("wasmtime-wasi", "src/p2/wit/deps/io.wit"),
     ("wasmtime-wasi-config", "wit/deps/config"),
@@ -44,7 +43,7 @@ fn main() {
     fs::write(out.join("bindings.rs"), bindings).expect("OUT_DIR can be written");
 }
 
-/// What cargo knows of the repository's packages: only it knows whether a crate is in the registry's cache or vendored.
+/// Cargo's metadata of the repository: only it knows whether a crate is in the registry's cache or vendored.
 fn metadata(repository: &Path) -> String {
     let manifest = repository.join("Cargo.toml");
     println!("cargo::rerun-if-changed={}", repository.join("Cargo.lock").display());

@@ -1,4 +1,4 @@
-//! Tests of the repository itself: who may depend on whom, how files look, and which programs have tests.
+//! Tests of the repository itself: allowed dependencies, documents, how files look, and which programs have tests.
 
 mod documents;
 mod metadata;

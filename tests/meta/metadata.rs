@@ -1,4 +1,4 @@
-//! What `cargo metadata` says, as far as these tests ask.
+//! The parts of `cargo metadata` that these tests need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use serde_json::Value;
 pub(crate) struct Metadata {
     /// All packages by cargo's id.
     pub(crate) packages: BTreeMap<String, Package>,
-    /// What a package's normal dependencies resolve to, by id.
+    /// Each package's resolved normal dependencies, by id.
     normal: BTreeMap<String, Vec<String>>,
 }
 
@@ -130,7 +130,7 @@ impl Dependency {
     }
 }
 
-/// What a node's dependencies resolve to, without those of tests and build scripts.
+/// A node's resolved dependencies, without those of tests and build scripts.
 fn resolved(node: &Value) -> Vec<String> {
     array(&node["deps"])
         .iter()

@@ -4,7 +4,7 @@ use crate::metadata::Metadata;
 
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// Minutes of C, a TLS library of the system, and what lost its maintainer: deny.toml has the reasons.
+/// Minutes of C, a TLS library of the system, and unmaintained crates: deny.toml has the reasons.
 const BANNED: &[&str] = &["aws-lc-rs", "aws-lc-sys", "native-tls", "openssl", "openssl-sys", "serde_yaml", "sled"];
 
 #[test]

@@ -1,4 +1,4 @@
-//! What cargo builds for nothing, and what it leaves out by mistake: dependencies without a use, and tests that no program has.
+//! Finds unused dependencies, and tests that no program includes.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use crate::metadata::{Metadata, Target};
 /// Dependencies that a crate has for their features alone: the binary chooses the version of the typed kinds.
 const FOR_FEATURES: &[(&str, &str)] = &[("coracle-cli", "k8s-openapi")];
 
-/// What follows the fence of an example that is no Rust.
+/// The fence labels of examples that are not compiled.
 const NO_RUST: &[&str] = &["console", "ignore", "json", "rust,ignore", "text", "yaml"];
 
 /// The sources of a target: all below the root of a library, the root alone of a program.

@@ -16,7 +16,7 @@ pub(crate) fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The files of a kind, as paths from the top, without what is built.
+/// The files of a kind, as paths from the top, without build output.
 pub(crate) fn files(extension: &str) -> Vec<String> {
     fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).expect("a folder can be read") {
@@ -40,12 +40,12 @@ pub(crate) fn files(extension: &str) -> Vec<String> {
     paths
 }
 
-/// The Rust files but these, which name what they look for.
+/// The Rust files except these tests, which contain the words that they search for.
 fn sources() -> Vec<String> {
     files("rs").into_iter().filter(|path| !path.starts_with("tests/meta/")).collect()
 }
 
-/// `tests.rs`, and what lies below a folder of tests.
+/// `tests.rs`, and every file below a folder of tests.
 fn is_test(path: &str) -> bool {
     path.ends_with("tests.rs") || path.contains("tests/")
 }
@@ -98,8 +98,8 @@ fn no_test_is_skipped_or_passes_by_panicking() {
     check_absent(&sources(), &["#[ignore", "#[should_panic"], "a test runs, and says what it expects");
 }
 
-/// Under virtual time a sleep is how time passes, for guests too; and tests of whole processes poll, because a program has no other way to wait for
-/// another. Who waits in a process for what nobody announces has one place for it.
+/// Under virtual time a sleep advances the clock, for guests too. Tests of whole processes must poll. In-process tests poll only in
+/// `support/waiting.rs`.
 #[test]
 fn no_test_sleeps_in_real_time() {
     let tests: Vec<String> = sources()

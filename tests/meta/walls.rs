@@ -1,4 +1,4 @@
-//! Who may know whom. A dependency that is missing here is a decision about the design, not an import.
+//! The allowed dependencies between crates. A dependency that is missing here is a decision about the design, not an import.
 
 use crate::metadata::Metadata;
 
@@ -19,7 +19,7 @@ const PURE: &[&str] = &[
     "coracle-store",
 ];
 
-/// What each crate may use of this workspace outside its tests.
+/// The workspace crates that each crate may use outside its tests.
 const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle",
@@ -79,7 +79,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 /// The members that are programs and tests: they may use anything.
 const FREE: &[&str] = &["coracle-benches", "coracle-examples", "coracle-tests"];
 
-/// What pure crates may use of the registry: values, codecs and data structures.
+/// The external crates that pure crates may use: values, codecs and data structures.
 const PURE_DEPENDENCIES: &[&str] = &[
     "base64",
     "bumpalo",
@@ -104,11 +104,11 @@ const PURE_DEPENDENCIES: &[&str] = &[
     "tracing",
 ];
 
-/// What the simulation uses beside these: its scenarios are compared with expected text.
+/// The simulator's additional dependencies: its scenarios are compared with expected text.
 const SIM_DEPENDENCIES: &[&str] = &["expect-test"];
 
-/// The pure crates that know WebAssembly, and what they use beside the dependencies of all pure crates. wasmtime compiles and runs modules
-/// here; it opens no file and no socket.
+/// The pure crates that know WebAssembly, and their additional dependencies. wasmtime compiles and runs modules here; it opens no file and
+/// no socket.
 const WASM_PURE: &[&str] = &["coracle-guest-contract", "coracle-runtime-simulated"];
 const WASM_DEPENDENCIES: &[&str] = &["wasmparser", "wasmtime", "wat"];
 

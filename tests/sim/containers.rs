@@ -1,4 +1,4 @@
-//! What becomes of containers that fail: waits, reasons, Events.
+//! Failing containers: waits, reasons, Events.
 
 use coracle_sim::{Script, TestCluster};
 use expect_test::expect;

@@ -1,4 +1,4 @@
-//! What goes with what: cascades, namespaces, orphans.
+//! Deletion: cascades, namespaces, orphans.
 
 use coracle_sim::{Propagation, TestCluster};
 

@@ -7,13 +7,13 @@ use expect_test::expect;
 
 use crate::{hours, mins, ready_pods, secs};
 
-/// What an hour of virtual time may take on a busy machine; a second that really passes is far beyond it.
+/// The real time allowed for a virtual hour on a busy machine. A test that really waits exceeds it.
 const REAL_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(20);
 
 const TRAP: &str = r#"(module (func (export "_start") unreachable))"#;
 const SPIN: &str = r#"(module (func (export "_start") (loop (br 0))))"#;
 
-/// Sleeps for so long, says so, and ends.
+/// Sleeps for `seconds`, says so, and ends.
 fn sleeps(seconds: u64) -> String {
     format!(
         r#"(module
@@ -33,7 +33,7 @@ fn sleeps(seconds: u64) -> String {
     )
 }
 
-/// Grows by 16 pages (1 MiB) so many times, and then sleeps for a day.
+/// Grows by 16 pages (1 MiB) `steps` times, and then sleeps for a day.
 fn grows(steps: u32) -> String {
     format!(
         r#"(module
@@ -49,7 +49,7 @@ fn grows(steps: u32) -> String {
     )
 }
 
-/// Carries out so many million instructions, and ends.
+/// Runs this many million instructions, and ends.
 fn counts(millions: u32) -> String {
     format!(
         r#"(module (func (export "_start") (local $i i32)

@@ -1,4 +1,4 @@
-//! Several members: what they promise together, and what becomes of it when some of them are gone.
+//! The guarantees of several members, also when some of them are gone.
 
 use coracle_sim::Side::{All, One};
 use coracle_sim::{Class, MemberId, Outcome, Role, TestCluster, Wants, Weather, Who};
@@ -39,7 +39,7 @@ fn a_leader_cut_off_from_the_majority_loses_its_lead_and_no_acknowledged_write()
     assert_eq!(c.wait(lost), Outcome::Unknown);
     c.heal();
     c.run_until_members_agree();
-    // The cut off leader's entry is lost with its lead, so that its write is certainly not done: it is offered to the next leader, once.
+    // The cut off leader's entry is lost with its lead, so that its write is certainly not done. It is offered to the next leader, once.
     assert_eq!((c.read(old, "a"), c.read(old, "b")), (Some(2), Some(3)));
     c.history().check_linearizable();
 }

@@ -1,14 +1,13 @@
-//! Faults of members, of nodes and of the network between them, drawn from a seed: a phase in which nothing may go wrong, then one
-//! in which everything must come right. What a run is, `coracle_sim::swarm` says.
+//! Seeded faults of members, nodes and their network: a safety phase, then a recovery phase. `coracle_sim::swarm` defines a run.
 //!
-//! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs so many.
+//! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs that many.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle_sim::{Totals, swarm};
 
-/// How many seeds are tried when nobody says.
+/// The default number of seeds.
 const SEEDS: u64 = 100;
 
 fn seeds() -> Vec<u64> {

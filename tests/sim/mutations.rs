@@ -1,4 +1,4 @@
-//! The swarm finds what is deliberately wrong: each fault of [`Mutation`] by a seed that shows it.
+//! The swarm finds each fault of [`Mutation`], by a known seed.
 //!
 //! Without the fault the same seeds are among those of the swarm, and pass.
 
@@ -24,10 +24,10 @@ const CAUGHT: [(Mutation, u64); 13] = [
     (Mutation::ReadyAtOnce, 3),
 ];
 
-/// How many seeds from the recorded one on are tried: a change of what is drawn moves it.
+/// How many seeds from the recorded one on are tried: a change of the draws moves it.
 const SEEDS: u64 = 12;
 
-/// What a run says when it fails.
+/// The failure message of a run.
 fn failure(seed: u64, mutation: Mutation) -> Option<String> {
     let mut plan = Plan::against(mutation, seed);
     plan.trace_lines = 0;

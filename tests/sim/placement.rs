@@ -1,4 +1,4 @@
-//! Where pods go, and what is said of those that go nowhere.
+//! The placement of pods, and the messages for unschedulable ones.
 
 use coracle_sim::{Propagation, TestCluster};
 use expect_test::expect;

@@ -68,9 +68,9 @@ fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) 
 fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
     let crashes = || Script::exits(Duration::from_millis(20), 1);
     let flaps = || Script::exits(secs(5), 1);
-    // Nobody sees the moment in which such a container starts again.
+    // No status shows the moment in which such a container restarts.
     let listens_at_once = Script { ready_after: Duration::ZERO, ..flaps() };
-    // What flaps is kept out by the seconds that a pod must have been ready; what crashes at once needs no such help.
+    // `minReadySeconds` keeps a flapping container out. A container that crashes at once needs no such help.
     for (script, min_ready) in [(crashes(), 0), (crashes(), 10), (flaps(), 10), (listens_at_once, 10)] {
         assert_eq!(rolled(cluster(1), script.clone(), min_ready), (3, 1), "{script:?} with {min_ready} s");
     }

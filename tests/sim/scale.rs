@@ -1,4 +1,4 @@
-//! Sizes: what is asserted is how much happens, never how long it takes.
+//! Large clusters. The tests assert amounts of work, never durations.
 
 use coracle_sim::TestCluster;
 

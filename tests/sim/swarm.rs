@@ -1,13 +1,13 @@
 //! Faults and load drawn from a seed: a phase in which nothing may be lost, then one in which everything must come right.
 //!
-//! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs so many.
+//! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs that many.
 
 use coracle_sim::{Outcome, Propagation, Script, TestCluster, Ticket};
 use serde_json::json;
 
 use crate::{ready_pods, secs};
 
-/// How many seeds are tried when nobody says: enough to meet the common interleavings in a few seconds.
+/// The default number of seeds: enough to meet the common interleavings in a few seconds.
 const SEEDS: u64 = 8;
 
 fn seeds() -> Vec<u64> {
@@ -41,7 +41,7 @@ fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
              deployment/api replicas=2 image=v1",
         );
         for kill in 0..6 {
-            // In the middle of whatever is going on.
+            // Strike while work is in flight.
             for _ in 0..rng.below(60) {
                 tickets.push((tickets.len() as u64, write(&mut c, tickets.len() as u64)));
                 c.advance_events(rng.below(40));

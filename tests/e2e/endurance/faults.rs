@@ -1,4 +1,4 @@
-//! What happens to the members: one thing after the other, in an order that the seed says.
+//! The faults of members: one thing after the other, in an order that the seed says.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
 const QUIET: std::ops::RangeInclusive<u64> = 3..=20;
 /// How long it may take until a member leads while all members run.
 const ELECTION: Duration = Duration::from_mins(1);
-/// How often the processes are looked at.
+/// The interval between checks of the processes.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// Everything that happens, as often as it comes in a round.
@@ -37,7 +37,7 @@ const ROUND: [Fault; 9] = [
 enum Fault {
     LeaderKilled,
     FollowerKilled,
-    /// A member sleeps: its connections stay, and nobody answers.
+    /// A member sleeps: its connections stay, and it does not answer.
     Asleep,
     /// The same, and another member is killed meanwhile: the third is alone, and nothing can be written.
     Alone,
@@ -170,7 +170,7 @@ impl Faults<'_> {
         NAMES.iter().position(|name| leader["name"] == *name)
     }
 
-    /// Lets so many seconds pass, while no process may end.
+    /// Lets some seconds pass, while no process may end.
     fn rest(&mut self, seconds: std::ops::RangeInclusive<u64>) -> Result<(), String> {
         let end = Instant::now() + Duration::from_secs(self.rng.u64(seconds));
         while Instant::now() < end && self.shared.phase() == Phase::Load {

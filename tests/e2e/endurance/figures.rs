@@ -1,4 +1,4 @@
-//! What each process takes of the machine, second by second, and whether that grows.
+//! Each process's resource usage by the second, and whether it grows.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use super::NAMES;
 
-/// How often the processes are looked at.
+/// The interval between samples of the processes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The watch window, the largest of what a member keeps, is full after so long. Before that every process grows.
+/// The time to fill the watch window, a member's largest structure. Before that every process grows.
 const FILLING: Duration = Duration::from_mins(5);
 /// By how much the last quarter of a run may exceed the second.
 const PART: f64 = 0.1;
-/// What is looked at of a process, and how much more of it comes and goes with its clients.
+/// The measured resources, each with its allowed fluctuation from clients.
 const TAKEN: [(&str, f64); 3] = [("resident MiB", 0.0), ("open files", 16.0), ("threads", 4.0)];
 
 /// A process at a moment.
@@ -61,7 +61,7 @@ impl Figures {
         self.kept.processes[member].store(process, Ordering::Relaxed);
     }
 
-    /// A line a member, and what has grown.
+    /// A line a member, and the resources that have grown.
     pub(super) fn table(&self) -> (String, Vec<String>) {
         let samples = self.kept.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let quarter = self.began.elapsed() / 4;
@@ -77,7 +77,7 @@ impl Figures {
             processes.dedup();
             let _ = write!(table, "{name:8} {:>9}", processes.len());
             let later: Vec<&Sample> = own.iter().copied().filter(|sample| sample.at >= quarter).collect();
-            // One that began later was not full in the second quarter.
+            // A process that began later was not full in the second quarter.
             let is_one = later.windows(2).all(|pair| pair[0].process == pair[1].process);
             for (place, (what, slack)) in TAKEN.into_iter().enumerate() {
                 let second = mean(later.iter().filter(|sample| sample.at < quarter * 2), place);
@@ -113,7 +113,7 @@ impl Kept {
     fn look(&self, at: Duration) {
         for (member, process) in self.processes.iter().enumerate() {
             let process = process.load(Ordering::Relaxed);
-            // One that has ended takes nothing any more.
+            // A process that has ended takes nothing any more.
             if let Some(taken) = taken(process) {
                 let sample = Sample { member, process, at, taken };
                 self.samples.lock().unwrap_or_else(PoisonError::into_inner).push(sample);
@@ -122,7 +122,7 @@ impl Kept {
     }
 }
 
-/// What a process takes, where the system tells.
+/// A process's resource usage, if the system reports it.
 fn taken(process: u32) -> Option<[f64; TAKEN.len()]> {
     let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let number = |field: &str| -> Option<f64> {

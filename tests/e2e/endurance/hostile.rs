@@ -1,7 +1,6 @@
-//! Clients that mean harm: patches that double or wrap what is there, bodies that nest deeply, managed fields without end, connections that come
-//! in crowds or do not go on.
+//! Hostile clients: patches that double or wrap values, deeply nested bodies, huge managed fields, and floods of idle connections.
 //!
-//! A server that keeps its bounds refuses what is too much and goes on. One that does not would need a few GiB for a patch that doubles, and not
+//! A server that keeps its bounds refuses such requests and goes on. One that does not would need a few GiB for a patch that doubles, and not
 //! all of the machine.
 
 use std::sync::Arc;
@@ -34,14 +33,14 @@ fn collection() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/configmaps")
 }
 
-/// Asks for what is too much, again and again.
+/// Sends excessive requests in a loop.
 pub(super) async fn ask(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
     while shared.phase() == Phase::Load {
         shared.rest(Duration::from_millis(rng.u64(200..4_000))).await;
         let server = shared.server(&mut rng);
         let name = format!("victim-{}", rng.u8(..OBJECTS));
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}});
-        // It may be there already, or nobody may answer.
+        // It may be there already, or the member may be down.
         let _ = server.ask("POST", &collection(), JSON, object.to_string().into_bytes()).await;
         let (what, method, kind, body) = request(&mut rng, &name);
         let path = if method == "POST" { collection() } else { format!("{}/{name}", collection()) };
@@ -60,7 +59,7 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String>
     Ok(())
 }
 
-/// What it is, its method, its type and its body.
+/// A request's label, method, content type and body.
 fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static str, Vec<u8>) {
     let patch = "application/json-patch+json";
     let managed = |fields: Value| {

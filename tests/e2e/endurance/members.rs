@@ -1,6 +1,6 @@
-//! Three members, each a process of its own, and what is done to them.
+//! Three members, each a process of its own, and the operations on them.
 //!
-//! A process ends when this module ends it, and at no other time. The first member is never killed, so that it shows what grows.
+//! A process ends when this module ends it, and at no other time. The first member is never killed, so that it shows any growth.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use crate::harness::{Cluster, Ran};
 /// How long a start may take, and an end.
 const START: Duration = Duration::from_mins(2);
 const END: Duration = Duration::from_mins(1);
-/// How often it is looked whether something has come.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(100);
 /// A program that goes on when a file may not grow: writes fail then, as they do on a full disk.
 const RUN: &str = "trap '' XFSZ; exec \"$0\" \"$@\"";
-/// What the program's log has where it found a defect of its own.
+/// The text in the program's log that marks an internal defect.
 const DEFECT: &str = "a defect";
 
 /// The processes.
@@ -106,7 +106,7 @@ impl Members {
         Ok(())
     }
 
-    /// What a member's process printed has no defect in it.
+    /// Checks that a member's output reports no defect.
     fn check_output(&self, place: usize) -> Result<(), String> {
         let output = self.clusters[place].output();
         match output.lines().find(|line| line.contains(DEFECT)) {
@@ -160,7 +160,7 @@ impl Members {
         let cluster = &self.clusters[place];
         let log = cluster.data_dir().join("raft.log");
         let length = fs::metadata(&log).map_err(|error| format!("{} has no length: {error}", log.display()))?.len();
-        // Not more than that: what the process prints is in a file, too.
+        // Not more than that: the process's output is in a file, too.
         let limit = format!("--fsize={}:", length / 2);
         let limited = Command::new("prlimit").args(["--pid", &cluster.pid().to_string(), &limit]).status();
         if !limited.is_ok_and(|status| status.success()) {
@@ -186,7 +186,7 @@ impl Members {
     }
 }
 
-/// What a command printed that had to succeed.
+/// The output of a command that must succeed.
 pub(super) fn done(ran: &Ran) -> Result<String, String> {
     if ran.code == Some(0) { Ok(ran.stdout.clone()) } else { Err(format!("a command failed: {ran:?}")) }
 }

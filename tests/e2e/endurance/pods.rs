@@ -16,11 +16,11 @@ use crate::sessions::PROGRAM;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-/// What stays, what it says again and again, and the most copies of it.
+/// The long-running Deployment, its repeated output, and its most replicas.
 const STEADY: &str = "steady";
 const SAID: &[u8] = b"it stays";
 const COPIES_MAX: u64 = 5;
-/// What ends by itself, each in another way.
+/// The workloads that end by themselves, each in another way.
 const CRASHING: [&str; 3] = ["ends", "traps", "grows"];
 /// The longest that a client follows one log, and that a command may take.
 const FOLLOWED_MAX: Duration = Duration::from_secs(30);
@@ -159,7 +159,7 @@ pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
     Ok(())
 }
 
-/// Waits until every copy of what stays is ready.
+/// Waits until every copy of the long-running Deployment is ready.
 pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
     let deadline = Instant::now() + HEALING;
     let path = format!("{DEPLOYMENTS}/{STEADY}");

@@ -1,4 +1,4 @@
-//! What all parts of a run share: the way to each member, when it ends, what broke first, and what was counted.
+//! The shared state of a run: the members' clients, the phase, the first failure and the counters.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -21,9 +21,9 @@ pub(super) const JSON: &str = "application/json";
 pub(super) enum Phase {
     /// Clients work, and things fail.
     Load,
-    /// Nothing fails any more: every client finds out what became of its writes.
+    /// Nothing fails any more: every client finds out the outcome of its writes.
     Settle,
-    /// Nobody asks for anything.
+    /// All clients stop.
     End,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Server {
     client: Client,
 }
 
-/// What the parts share.
+/// The state that the parts share.
 pub(super) struct Shared {
     pub(super) servers: [Server; 3],
     began: Instant,
@@ -55,7 +55,7 @@ impl Server {
         asked.unwrap_or_else(|_| Err(format!("{method} {path} was not answered within {PATIENCE:?}")))
     }
 
-    /// What is there.
+    /// A GET of a path.
     pub(super) async fn get(&self, path: &str) -> Result<Answer, String> {
         self.ask("GET", path, "", Vec::new()).await
     }
@@ -98,20 +98,20 @@ impl Shared {
         self.began.elapsed()
     }
 
-    /// Waits so long, or until the load ends.
+    /// Waits for `time`, or until the load ends.
     pub(super) async fn rest(&self, time: Duration) {
         let mut phase = self.phase.subscribe();
         let _ = timeout(time, phase.wait_for(|phase| *phase != Phase::Load)).await;
     }
 
-    /// Something broke: the first time counts, and ends the run.
+    /// Records a failure. The first one ends the run.
     pub(super) fn fail(&self, what: &str) {
         let line = what.split_whitespace().collect::<Vec<_>>().join(" ");
         let _ = self.broken.set(format!("after {}: {line}", clock(self.elapsed())));
         self.enter(Phase::End);
     }
 
-    /// What broke first.
+    /// The first failure.
     pub(super) fn broken(&self) -> Option<&str> {
         self.broken.get().map(String::as_str)
     }

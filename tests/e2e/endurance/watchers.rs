@@ -17,7 +17,7 @@ use super::writers::collection;
 const SECONDS_MAX: u64 = 60;
 /// The writers never rest for long: a watch that is silent for so long goes through a member that sleeps, or is alone.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// What was told may be forgotten after five minutes. A client that heard of a revision within this time must be able to go on behind it.
+/// The window drops changes after five minutes. A client that heard of a revision within this time must be able to go on behind it.
 const KEPT: Duration = Duration::from_mins(2);
 /// How many of the last revisions are remembered: the acknowledgement of a write may come long after its event.
 const REMEMBERED: usize = 50_000;
@@ -40,7 +40,7 @@ pub(super) struct Watcher {
     told: BTreeSet<u64>,
     /// Acknowledged revisions that are still to be told.
     due: BTreeSet<u64>,
-    /// The objects that are there, by what was told.
+    /// The existing objects, according to the events.
     objects: BTreeMap<String, u64>,
 }
 
@@ -83,7 +83,7 @@ impl Watcher {
         Ok(self.objects)
     }
 
-    /// Begins anew with what is there.
+    /// Starts again with a list.
     async fn list(&mut self) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let answer = shared.server(&mut self.rng).get(&collection()).await;
@@ -145,7 +145,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// The member says that it has forgotten what came behind the position.
+    /// The member says that it has forgotten the changes after the position.
     fn forgotten(&mut self, address: &str) -> Result<(), String> {
         if self.heard.elapsed() < KEPT {
             let (position, ago) = (self.position, self.heard.elapsed());
@@ -200,7 +200,7 @@ impl Watcher {
         }
     }
 
-    /// Looks at what was acknowledged meanwhile.
+    /// Checks the newly acknowledged writes.
     fn take_written(&mut self, address: &str) -> Result<(), String> {
         while let Ok(revision) = self.written.try_recv() {
             let may_be_forgotten = self.told.len() >= REMEMBERED && self.told.first() > Some(&revision);

@@ -1,7 +1,7 @@
-//! Clients that create, change and delete, and keep account of what was acknowledged.
+//! Clients that create, change and delete, and keep account of acknowledged writes.
 //!
-//! Each object belongs to one client, and each write names the revision that it changes. So a write without an answer is either done or refused for
-//! good as soon as a later one is acknowledged, and at every moment few states of an object are right.
+//! Each object belongs to one client, and each write names the revision that it changes. So an unanswered write is settled once a later one is
+//! acknowledged. At any moment only a few states of an object are possible.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::harness::http::Answer;
 pub(super) const NAMESPACE: &str = "written";
 /// How many objects a client has.
 const OBJECTS: usize = 40;
-/// Most values are so long at the most, and one of so many is large, in bytes.
+/// The longest usual value in bytes, and the frequency and size of large ones.
 const LENGTH_MAX: usize = 8 << 10;
 const LARGE: (u32, usize) = (200, 200 << 10);
-/// One of so many writes is a deletion.
+/// One in this many writes is a deletion.
 const DELETIONS: u32 = 20;
-/// How long the creation of an object may still be under way that was not answered: proposals wait 30 s, and 10 s more on their way to a leader.
+/// How long an unanswered creation may stay in flight. Proposals wait 30 s, and forwarding adds 10 s.
 const UNDER_WAY: Duration = Duration::from_mins(1);
 /// How long it may take until writes are acknowledged again when nothing fails any more.
 const HEALING: Duration = Duration::from_mins(2);
@@ -40,7 +40,7 @@ pub(super) struct Written {
 /// A write without an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Open {
-    /// That puts this count into the object.
+    /// A write that puts this count into the object.
     Put(u64),
     Deletion,
 }
@@ -58,7 +58,7 @@ struct Item {
 pub(super) struct Writer {
     shared: Arc<Shared>,
     rng: Rng,
-    /// What the names of its objects begin with.
+    /// The name prefix of its objects.
     name: String,
     names: u64,
     count: u64,
@@ -72,7 +72,7 @@ pub(super) fn collection() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/configmaps")
 }
 
-/// What an answer says of an object.
+/// An object's state in an answer.
 pub(super) fn read(object: &Value) -> Option<Written> {
     let number = |value: &Value| value.as_str()?.parse().ok();
     Some(Written {
@@ -108,7 +108,7 @@ impl Writer {
         Item { name, written: None, open: Vec::new(), kept_until: Instant::now() }
     }
 
-    /// Writes until the load ends, then finds out what became of each object, and returns those that are there.
+    /// Writes until the load ends, then finds out the state of each object, and returns those that are there.
     pub(super) async fn run(mut self, pause: Duration) -> Result<BTreeMap<String, Written>, String> {
         while self.shared.phase() == Phase::Load {
             let place = self.rng.usize(..self.items.len());

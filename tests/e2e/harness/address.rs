@@ -22,7 +22,7 @@ impl Address {
         }
         let mut last = None;
         for _ in 0..TRIES {
-            // 127.0.0.0/16 is left to what the machine itself has there.
+            // 127.0.0.0/16 is left to the machine's own services.
             let ip = Ipv4Addr::new(127, fastrand::u8(1..=254), fastrand::u8(..), fastrand::u8(1..=254));
             match TcpListener::bind((ip, CLAIM)) {
                 Ok(claim) => return Self { ip, _claim: Some(claim) },
@@ -34,7 +34,7 @@ impl Address {
         );
     }
 
-    /// The address with port 0, for whoever may listen at any.
+    /// The address with port 0, for a listener that can take any port.
     pub(crate) fn any_port(&self) -> String {
         format!("{}:0", self.ip)
     }

@@ -1,4 +1,4 @@
-//! A cluster in a process of its own, for tests of the program: what it prints, how it ends, and what is there afterwards.
+//! A cluster in a process of its own, for tests of the program: its output, its exit, and its leftovers.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -17,7 +17,7 @@ pub(crate) struct Options<'a> {
     pub(crate) arguments: &'a [&'a str],
     /// Nothing on the disk.
     pub(crate) memory: bool,
-    /// What the kubeconfig holds before.
+    /// The initial contents of the kubeconfig.
     pub(crate) kubeconfig: Option<&'a str>,
 }
 
@@ -97,7 +97,7 @@ impl Cluster {
     pub(crate) fn begin(&mut self, mut command: Command, arguments: &[&str]) {
         assert!(self.process.is_none(), "the cluster runs already");
         command.args(arguments);
-        // What a machine happens to have does not change what a test sees.
+        // A test must not depend on whether the machine has Docker.
         if matches!(arguments.first(), Some(&("up" | "join"))) && !arguments.contains(&"--docker") {
             command.args(["--docker", "off"]);
         }
@@ -129,7 +129,7 @@ impl Cluster {
         });
     }
 
-    /// What the process printed so far, standard output first.
+    /// The process's output so far, standard output first.
     pub(crate) fn output(&self) -> String {
         ["stdout", "stderr"].map(|name| fs::read_to_string(self.path(name)).unwrap_or_default()).concat()
     }
@@ -179,7 +179,7 @@ impl Cluster {
     /// Waits for the end of a process that something else has stopped.
     #[track_caller]
     pub(crate) fn ended(&mut self) -> ExitStatus {
-        // One that does not end is still ours to stop.
+        // A process that does not end is still ours to stop.
         assert!(self.process.is_some(), "the cluster runs");
         eventually("the process has ended", || self.has_ended().ok_or("it still runs"))
     }

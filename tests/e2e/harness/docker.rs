@@ -1,4 +1,4 @@
-//! Docker Engine: images made from scratch for tests, and a look at what a cluster has left there.
+//! Docker Engine: images made from scratch for tests, and checks for a cluster's leftovers.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -12,13 +12,13 @@ use super::turns::lock;
 pub(crate) const IMAGE: &str = "coracle.test/busybox:1";
 /// Where Debian and others put a busybox that needs no library.
 const BUSYBOX: [&str; 3] = ["/bin/busybox", "/usr/bin/busybox", "/usr/local/bin/busybox"];
-/// What tests use of it.
+/// The applets that tests use.
 const APPLETS: [&str; 16] = [
     "sh", "sleep", "echo", "cat", "ls", "httpd", "tail", "id", "hostname", "wget", "kill", "nslookup", "ps", "touch",
     "mkdir", "test",
 ];
 
-/// The Engine, for the nodes of one test; what they leave there is removed with it.
+/// The Engine, for the nodes of one test; their leftovers are removed with it.
 #[derive(Debug)]
 pub(crate) struct Docker {
     /// The name that the test's node has to have.
@@ -123,7 +123,7 @@ impl Docker {
         found
     }
 
-    /// Watches for what happens to the node's containers from now on, of one kind.
+    /// Watches one kind of event of the node's containers.
     #[track_caller]
     pub(crate) fn events(&self, kind: &str) -> Events {
         let heard = tempfile::NamedTempFile::new().expect("there is room for a temporary file");
@@ -252,7 +252,7 @@ fn libraries(program: &Path) -> Vec<String> {
     printed.lines().filter_map(path).collect()
 }
 
-/// What happens to containers, as the Engine tells it.
+/// The Engine's container events.
 #[derive(Debug)]
 pub(crate) struct Events {
     listener: Child,

@@ -1,4 +1,5 @@
-//! A cluster in the tests' own process, with a socket for kubectl: for tests that ask the API, and do nothing to the program around it.
+//! A cluster in the tests' own process, with a socket for kubectl. It is for tests that ask the API, and do nothing to the program
+//! around it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
@@ -22,7 +23,7 @@ const END_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct Embedded {
     user: User,
     address: Address,
-    /// Until the value is dropped.
+    /// Present until the value is dropped.
     running: Option<(coracle::Cluster, Runtime)>,
 }
 

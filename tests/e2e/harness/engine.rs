@@ -1,4 +1,4 @@
-//! Docker Engines of a test's own: they end and begin again without any other test, and what is on them is one test's.
+//! Private Docker Engines. A test can restart its own and count its objects without affecting other tests.
 
 use std::process::{Child, Command, Stdio};
 
@@ -91,7 +91,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // What a killed one has left ends in order only with one that runs.
+        // Only a running Engine can clean up after a killed one.
         if self.process.is_none() && !std::thread::panicking() {
             self.start();
         }

@@ -79,7 +79,7 @@ impl Guest {
         self
     }
 
-    /// Takes so many mebibytes of memory at once and writes to every page of them.
+    /// Takes this many mebibytes of memory at once and writes to every page of them.
     pub(crate) fn grow_and_touch(mut self, mebibytes: u32) -> Self {
         let _ = writeln!(self.steps, "(call $grow_and_touch (i32.const {}))", mebibytes * 16);
         self
@@ -117,8 +117,8 @@ impl Guest {
     }
 }
 
-/// What the steps call. Memory: an iovec at 0, results at 16 and 20, a subscription at 64, its event at 128; texts from
-/// 1024; pointers to variables at 8192; a buffer of 32 KiB at 16384.
+/// The helper functions of the steps. Memory has an iovec at 0, results at 16 and 20, a subscription at 64 and its
+/// event at 128. Texts begin at 1024, pointers to variables at 8192, and a 32 KiB buffer at 16384.
 const HOST: &str = r#"
 (import "wasi_snapshot_preview1" "fd_write" (func $fd_write (param i32 i32 i32 i32) (result i32)))
 (import "wasi_snapshot_preview1" "fd_read" (func $fd_read (param i32 i32 i32 i32) (result i32)))

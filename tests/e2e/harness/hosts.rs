@@ -12,7 +12,7 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    /// So many hosts.
+    /// Creates `count` hosts.
     #[track_caller]
     pub(crate) fn new(count: usize) -> Self {
         let id = unique();
@@ -38,10 +38,10 @@ impl Hosts {
         hosts
     }
 
-    /// The address of what joins the hosts.
+    /// The address of the hub between the hosts.
     pub(crate) const HUB: &str = "10.77.0.254";
 
-    /// A web server with an empty page on what joins the hosts; it ends with the value.
+    /// A web server with an empty page on the hub; it ends with the value.
     #[track_caller]
     pub(crate) fn serve_on_hub(&self, port: u16) -> Server {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
@@ -52,7 +52,7 @@ impl Hosts {
         Server { process, _folder: folder }
     }
 
-    /// Gives what joins the hosts one more address, which no route leads to yet.
+    /// Gives the hub one more address, which no route leads to yet.
     #[track_caller]
     pub(crate) fn give_hub(&self, address: &str) {
         ip(&["-n", &self.hub, "addr", "add", &format!("{address}/32"), "dev", "hub"]);

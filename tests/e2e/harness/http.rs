@@ -1,4 +1,4 @@
-//! Requests as any HTTP client would send them, for what kubectl cannot say or hides.
+//! Requests as any HTTP client would send them, for details that kubectl cannot send or hides.
 
 use std::fmt;
 use std::path::Path;
@@ -15,7 +15,7 @@ pub(crate) struct Http {
     runtime: tokio::runtime::Runtime,
 }
 
-/// What the server said.
+/// The server's response.
 #[derive(Clone)]
 pub(crate) struct Answer {
     pub(crate) code: u16,
@@ -117,14 +117,14 @@ impl Http {
         self.send(method, path, "application/json", body.to_string().into_bytes()).expect("the server answers")
     }
 
-    /// What is there.
+    /// A GET of a path.
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Answer {
         self.send("GET", path, "", Vec::new()).expect("the server answers")
     }
 }
 
-/// Whom a request comes from.
+/// The credential of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Token<'a> {
     Admin,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// No command of the tests takes longer unless it hangs.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// What a command did.
+/// The result of a command.
 #[derive(Clone)]
 pub(crate) struct Ran {
     pub(crate) command: String,
@@ -26,14 +26,14 @@ impl fmt::Debug for Ran {
 }
 
 impl Ran {
-    /// What it printed, after it succeeded.
+    /// The output of a command that must succeed.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "a command failed: {self:?}");
         self.stdout
     }
 
-    /// What it complained of, after it failed.
+    /// The error output of a command that must fail.
     #[track_caller]
     pub(crate) fn fails(self) -> String {
         assert_ne!(self.code, Some(0), "a command succeeded: {self:?}");
@@ -55,7 +55,7 @@ pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program starts");
     if let (Some(input), Some(mut stdin)) = (input, child.stdin.take()) {
-        // A command that does not read its input to the end says itself what is wrong.
+        // A command that does not read its input to the end reports its own error.
         let _ = stdin.write_all(input.as_bytes());
     }
     let stdout = reader(child.stdout.take().expect("it is piped"));

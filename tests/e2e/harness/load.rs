@@ -1,4 +1,4 @@
-//! Load: clients that ask again and again, one request after the other, and keep what was no answer.
+//! Load: clients that ask again and again, one request after the other, and record their failures.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 /// A request that takes longer has failed.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How many more requests a client makes when it is told to end: what it waits for may still be on its way.
+/// How many more requests a client makes when it is told to end: the expected answer may still be on its way.
 const MORE_MAX: u32 = 1000;
-/// What a client waits after a failure, so that a refusal does not become a thousand.
+/// A client's pause after a failure, so that a refusal does not become a thousand.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// How a client treats its connection.
@@ -19,9 +19,9 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(crate) enum Connections {
     /// Each request has one of its own.
     OneARequest,
-    /// It is kept, and no end of it is forgiven that was not announced.
+    /// The client keeps the connection, and counts an unannounced close as a failure.
     KeptAlive,
-    /// It is kept; one that was closed while it was idle is made anew, as HTTP's clients do: a server may close it at any time.
+    /// The client keeps the connection, and reopens it if the server closed it while idle, as HTTP clients do.
     MadeAnew,
 }
 
@@ -36,18 +36,18 @@ pub(crate) struct Client {
 
 /// Clients at work.
 pub(crate) struct Load {
-    /// What the last answer of each has to have in it.
+    /// The text that each client's last answer must contain.
     end: Arc<OnceLock<String>>,
     clients: Vec<JoinHandle<Answers>>,
 }
 
-/// What one client was told.
+/// The answers that one client got.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answers {
     pub(crate) first: String,
     pub(crate) last: String,
     pub(crate) count: u64,
-    /// Requests without an answer of code 200: when, since the client began, and what came instead.
+    /// Requests without an answer of code 200: when, since the client began, and the actual result.
     pub(crate) failures: Vec<String>,
 }
 
@@ -167,7 +167,7 @@ fn is_whole(answer: &[u8]) -> bool {
     }
 }
 
-/// Asks so many times, shared out among the addresses, each time over a connection of its own; how often each pod has answered.
+/// Spreads requests over the addresses, each on a new connection. Returns the number of answers from each pod.
 #[track_caller]
 pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {
     let asking = addresses.iter().enumerate().map(|(place, address)| {

@@ -1,4 +1,4 @@
-//! Makes what commands print comparable: names that the server drew, ages and addresses become words.
+//! Makes the output of commands comparable: names that the server drew, ages and addresses become words.
 
 use crate::tests;
 

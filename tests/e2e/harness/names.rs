@@ -1,4 +1,4 @@
-//! Names for what the machine has once: nodes on its Docker Engine, network namespaces, images.
+//! Unique names for machine-wide resources: nodes on its Docker Engine, network namespaces, images.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

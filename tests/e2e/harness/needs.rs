@@ -1,4 +1,4 @@
-//! What tests need of the machine, and whether it is there: looked for once, when the first test that needs it begins.
+//! The tests' requirements on the machine. The first test with a requirement checks it, once.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::names::unique;
 use super::{address, docker};
 
-/// What a test needs of the machine.
+/// A test's requirement on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
     /// kubectl.
@@ -29,14 +29,14 @@ pub(crate) enum Need {
     Program(&'static str),
     /// A module of python3.
     Python(&'static str),
-    /// So many processes that are one cluster, each at an address of its own. The test counts as that many.
+    /// This many processes that are one cluster, each at an address of its own. The test counts as that many.
     Members(u32),
     /// The processors: the test measures time or processor time, or would disturb those that wait. It runs alone.
     Alone,
 }
 
 impl Need {
-    /// Looks for it. The answer says what is missing, and where it comes from.
+    /// Checks the requirement. The answer names the missing tool and its source.
     fn look(self) -> Option<String> {
         let missing = |is_there: bool, what: &str| (!is_there).then(|| what.to_owned());
         match self {
@@ -62,7 +62,7 @@ impl Need {
     }
 }
 
-/// What of this the machine has not, as a sentence; `None`: everything is there.
+/// A message about the unmet requirements; `None` if all are met.
 pub(crate) fn missing(needs: &[Need]) -> Option<String> {
     static LOOKED: Mutex<BTreeMap<Need, Option<String>>> = Mutex::new(BTreeMap::new());
     let mut looked = LOOKED.lock().unwrap_or_else(PoisonError::into_inner);

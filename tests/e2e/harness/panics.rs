@@ -1,4 +1,5 @@
-//! Panics of clusters that run in this process: threads of the product begin with its name, and so do those that a test gives to a cluster.
+//! Panics of clusters that run in this process. The names of threads of the product begin with its name, and so do those that a test gives
+//! to a cluster.
 
 use std::panic;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -26,7 +26,7 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    /// A registry that everybody may use.
+    /// A registry without authentication.
     #[track_caller]
     pub(crate) fn open() -> Self {
         Self::start("")
@@ -70,7 +70,7 @@ impl Registry {
         Self { directory, process, containers: RefCell::default(), host: format!("localhost:{port}") }
     }
 
-    /// `coracle image push` of a module's text, as the registry's user, whom the cluster knows nothing of.
+    /// `coracle image push` of a module's text, as the registry's user. The cluster does not know that login.
     pub(crate) fn push(&self, name: &str, module: &str) -> Ran {
         self.push_wasm(name, module.as_bytes())
     }
@@ -96,7 +96,7 @@ impl Registry {
         self.containers.borrow_mut().push(name);
     }
 
-    /// The home of the registry's user, who is logged in.
+    /// The home of the registry's logged-in user.
     fn home(&self) -> PathBuf {
         let home = self.directory.path().join("home");
         fs::create_dir_all(home.join(".docker")).expect("a folder is made");

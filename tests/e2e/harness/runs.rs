@@ -1,11 +1,11 @@
-//! What the pods of a test are: WebAssembly or containers. A test that has to hold for both is written once, with this as its parameter.
+//! The runtime of a test's pods: WebAssembly or containers. A test that has to hold for both is written once, with this as its parameter.
 
 use super::{Cluster, Docker, Registry, eventually, machines, unique};
 
 /// The tests' own cut of the examples' application as an image of containers.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_express-in-a-container");
 
-/// What runs the pods of three machines.
+/// The runtime of three machines.
 pub(crate) enum Runs {
     Wasm,
     Containers(Containers),
@@ -84,7 +84,7 @@ impl Runs {
                 if left.is_empty() {
                     return Ok(());
                 }
-                // One that is being removed already is not removed twice.
+                // A container that is being removed already is not removed twice.
                 let remove = ["rm", "-f"].into_iter().chain(left.iter().map(String::as_str));
                 dockers[machine].run(&remove.collect::<Vec<_>>());
                 Err(left)

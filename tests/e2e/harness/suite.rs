@@ -1,4 +1,4 @@
-//! The runner of this executable: it takes libtest's arguments and prints its lines, and knows what each test needs of the machine.
+//! The runner of this executable: it takes libtest's arguments and prints its lines, and knows each test's requirements.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::needs::Need;
 use super::turns::Turns;
 use super::{needs, panics};
 
-/// With the value `all` a test fails where the machine has not what the test needs; without it such a test is ignored.
+/// With the value `all`, an unmet requirement fails a test. Otherwise the runner ignores that test.
 const REQUIRE: &str = "CORACLE_TESTS_REQUIRE";
 /// After this time a test is named that still runs, as libtest does it.
 const SLOW: Duration = Duration::from_mins(1);
@@ -33,7 +33,7 @@ pub(crate) struct Test {
     pub(crate) needs: &'static [Need],
 }
 
-/// Declares the tests of a module: the name of each function, and what the test needs of the machine.
+/// Declares the tests of a module: the name of each function, and its requirements.
 ///
 /// ```ignore
 /// tests! {
@@ -65,7 +65,7 @@ struct CommandLine {
     others: Vec<String>,
 }
 
-/// What one run goes by.
+/// The settings and state of one run.
 #[derive(Debug)]
 struct Run {
     turns: Turns,
@@ -96,7 +96,7 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
         let fits = |name: &str, filter: &String| if usual.exact { name == filter } else { name.contains(filter) };
         tests.retain(|test| filters.iter().any(|filter| fits(&test.full_name(), filter)));
     }
-    // What takes much of the machine begins first, so that small tests fill the gaps at the end. What needs the machine alone comes last.
+    // Large tests begin first, so that small tests fill the gaps at the end. Exclusive tests come last.
     tests.sort_by_key(|test| (test.needs.contains(&Need::Alone), Reverse(needs::places(test.needs))));
     let run = Arc::new(Run {
         turns: Turns::new(usual.test_threads),
@@ -123,7 +123,7 @@ impl Test {
 
     fn trial(&'static self, run: &Arc<Run>, arguments: &Arguments, is_required: bool) -> Trial {
         let run = Arc::clone(run);
-        // Who lists the tests wants to know which of them would be ignored; who asks for the ignored ones wants those alone.
+        // `--list` and `--ignored` both need to know in advance which tests would be ignored.
         let is_ignored = (arguments.list || arguments.ignored) && !is_required && needs::missing(self.needs).is_some();
         Trial::ignorable_test(self.full_name(), move || run.test(self)).with_ignored_flag(is_ignored)
     }
@@ -174,7 +174,7 @@ impl Run {
         }
     }
 
-    /// Says what the time went into.
+    /// Prints the slowest tests.
     fn name_slowest_tests(&self) {
         let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
         if ended.len() > SLOWEST {

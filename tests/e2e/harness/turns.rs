@@ -1,4 +1,4 @@
-//! How tests share the machine: so many at a time, and those that measure it alone.
+//! How tests share the machine: a limited number at a time, and those that measure it alone.
 
 use std::fs::File;
 use std::sync::Arc;

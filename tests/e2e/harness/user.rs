@@ -12,7 +12,7 @@ use super::http::{Http, Token};
 use super::kubectl::{self, Ran};
 use super::wait::eventually;
 
-/// Somebody with a home directory of their own; it is gone with the value.
+/// A user with a temporary home directory.
 pub(crate) struct User {
     home: TempDir,
     http: OnceCell<Http>,
@@ -92,13 +92,13 @@ impl User {
         command
     }
 
-    /// What a kubectl that has to succeed prints. The arguments are one text, split at spaces.
+    /// The output of a kubectl that must succeed. The arguments are one text, split at spaces.
     #[track_caller]
     pub(crate) fn kubectl(&self, arguments: &str) -> String {
         self.run(&arguments.split_whitespace().collect::<Vec<_>>()).ok()
     }
 
-    /// What a kubectl that has to fail complains of.
+    /// The error output of a kubectl that must fail.
     #[track_caller]
     pub(crate) fn kubectl_fails(&self, arguments: &str) -> String {
         self.run(&arguments.split_whitespace().collect::<Vec<_>>()).fails()

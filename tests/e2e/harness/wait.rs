@@ -1,20 +1,20 @@
-//! Waiting for a condition: looked at again and again until it holds, and never longer than a minute.
+//! Polls a condition until it holds, for at most a minute.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// Far more than anything takes on a slow machine, so that only what never happens fails.
+/// Far more than anything takes on a slow machine, so that only a condition that never holds fails.
 const PATIENCE: Duration = Duration::from_mins(1);
-/// How often the condition is looked at.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits for `look` to answer `Ok`; its last `Err` says in a failure what was there instead.
+/// Waits for `look` to return `Ok`. A failure shows its last `Err`.
 #[track_caller]
 pub(crate) fn eventually<T, E: Debug>(what: &str, look: impl FnMut() -> Result<T, E>) -> T {
     eventually_within(PATIENCE, what, look)
 }
 
-/// The same for what takes long by its nature.
+/// The same with a custom timeout, for slow operations.
 #[track_caller]
 pub(crate) fn eventually_within<T, E: Debug>(
     patience: Duration,

@@ -1,7 +1,7 @@
-//! What is fuzzed: everything that reads bytes which others wrote, on disks, between members, or from users.
+//! The fuzz targets: every parser of bytes from disks, peers or users.
 //!
 //! Each target is a function that must not panic on any bytes; where something was read it must be writable again as it was. Targets
-//! begin with seeds that the code itself makes, so that no corpus is kept here. `.ci/run` runs each for a minute; with cargo-fuzz it is
+//! begin with seeds that the code itself makes, so that no corpus is kept here. `.ci/nightly` runs them; with cargo-fuzz it is
 //! `cargo +nightly fuzz run peer --fuzz-dir tests/fuzz`.
 
 pub mod log;

@@ -1,4 +1,4 @@
-//! What a log on disk holds once it is unsealed: entries, the group, and whether a member can begin with all of it.
+//! The unsealed contents of a log: entries, the group, and whether a member can begin with all of it.
 
 use bytes::Bytes;
 use coracle_base::wire::{Damage, Reader, Writer};

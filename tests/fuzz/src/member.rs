@@ -1,4 +1,4 @@
-//! One member of three that hears what the other two would never say, or say twice, or too late.
+//! One member of three that gets forged, duplicate and late messages.
 
 use bytes::Bytes;
 use coracle_base::wire::{Reader, Writer};
@@ -6,7 +6,7 @@ use coracle_base::{Now, Rng};
 use coracle_raft::{Config, Input, Member, MemberId, Message, Output, ProposalId};
 use std::time::Duration;
 
-/// What can happen to it, a byte each.
+/// The steps, a byte each.
 const TICK: u8 = 0;
 const PERSISTED: u8 = 1;
 const PROPOSE: u8 = 2;
@@ -17,7 +17,7 @@ fn member(id: u64) -> Member {
     Member::new(Now::default(), config, None, Rng::seeded(id))
 }
 
-/// The bytes are steps: a tick, what was written is durable, a proposal, or a message of member 2 or 3.
+/// The bytes are steps: a tick, a completed disk write, a proposal, or a message of member 2 or 3.
 pub fn run(bytes: &[u8]) {
     let mut member = member(1);
     let mut now = Now::default();
@@ -47,12 +47,12 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// What three members say to each other until one leads and something is written.
+/// The messages of three members up to an election and a first write.
 pub(crate) fn messages() -> Vec<Message> {
     talk().0
 }
 
-/// That talk, and what member 1 hears in it, as steps.
+/// Those messages, and member 1's share of them as steps.
 fn talk() -> (Vec<Message>, Vec<u8>) {
     let mut members = [member(1), member(2), member(3)];
     let (mut said, mut steps) = (Vec::new(), Writer::default());

@@ -14,7 +14,7 @@ fn registry() -> &'static Registry {
 /// The most bytes that one byte of text takes in JSON: `\u0001`.
 const ESCAPED: usize = 6;
 
-/// The bytes are two JSON texts with a zero between them: what is patched, and the patch.
+/// The bytes are two JSON texts with a zero between them: the target, and the patch.
 pub fn run(bytes: &[u8]) {
     let Some(middle) = bytes.iter().position(|byte| *byte == 0) else { return };
     let (value, patch) = (&bytes[..middle], &bytes[middle + 1..]);

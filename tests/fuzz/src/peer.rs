@@ -3,14 +3,14 @@
 use coracle_engine::PeerMessage;
 use coracle_raft::MemberId;
 
-/// What is read is written again as the same message.
+/// A decoded message encodes as the same message.
 pub fn run(bytes: &[u8]) {
     if let Ok(message) = PeerMessage::decode(bytes) {
         assert_eq!(PeerMessage::decode(&message.encode()).as_ref(), Ok(&message));
     }
 }
 
-/// One of each.
+/// One message of each kind.
 pub fn seeds() -> Vec<Vec<u8>> {
     let transactions = vec![(1, crate::transaction("a")), (2, crate::transaction("b"))];
     let messages = [

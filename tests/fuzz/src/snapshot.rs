@@ -1,4 +1,4 @@
-//! The whole state in one piece. Its checksum is made right, so that what is behind it is looked at.
+//! The whole state in one piece. The target fixes the checksum, so that the input reaches the decoder.
 
 use coracle_store::{Store, StoreOptions};
 use sha2::{Digest as _, Sha256};
@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 const HEAD: &[u8] = b"coracle\0\x01";
 const CHECKSUM: usize = 32;
 
-/// What is read is written again and read once more, and takes entries.
+/// A decoded state survives a round trip and accepts entries.
 pub fn run(bytes: &[u8]) {
     let _ = Store::restore(StoreOptions::default(), bytes);
     let mut snapshot = [HEAD, bytes].concat();

@@ -80,7 +80,7 @@ fn look(rounds: u32) {
     println!("{} inside, {outside} outside", if inside > 0 { "some" } else { "none" });
 }
 
-/// Opens files and keeps them; says after each so many how many they are.
+/// Opens files and keeps them, and prints the count after every `often`.
 fn open(often: usize) {
     fs::write("/data/file", "x").unwrap();
     let mut kept = Vec::new();

@@ -1,4 +1,4 @@
-//! Does with a bucket what its arguments say, in order, each as words up to `--`, and says what came of it. The first is the bucket.
+//! Runs bucket operations and prints their results. The first argument is the bucket, and `--` separates the operations.
 
 use coracle_test_guests::wasi::keyvalue::{atomics, batch, store};
 
@@ -20,7 +20,7 @@ fn main() {
         }
         Err(error) => say(format!("open {error:?}")),
     }
-    // Where there is no such file nobody asks for it.
+    // A container without this file needs no termination message.
     let _ = std::fs::write("/dev/termination-log", all);
 }
 
@@ -34,7 +34,7 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
         ["exists", key] => format!("{:?}", bucket.exists(key)),
         ["keys"] => format!("{:?}", all_keys(bucket)),
         ["increment", key, delta] => format!("{:?}", atomics::increment(bucket, key, delta.parse().unwrap())),
-        // So often, one after the other: the last result.
+        // Increments repeatedly and gives the last result.
         ["count", key, times] => {
             let mut last = Ok(0);
             for _ in 0..times.parse().unwrap() {
@@ -65,7 +65,7 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
             let keys: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
             format!("{:?}", batch::delete_many(bucket, &keys))
         }
-        // Until somebody has set it.
+        // Poll until another pod sets the key.
         ["wait", key] => loop {
             match bucket.get(key) {
                 Ok(None) => std::thread::sleep(std::time::Duration::from_millis(20)),

@@ -10,7 +10,7 @@ fn main() {
     let termination = lifecycle::termination();
     if asked("unready") {
         lifecycle::set_ready(false);
-        // Said twice, it is told once.
+        // A repeated report causes only one event.
         lifecycle::set_ready(false);
     }
     println!("terminating {}", lifecycle::terminating());

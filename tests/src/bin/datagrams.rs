@@ -1,5 +1,5 @@
-//! Datagrams for containers of the tests: `serve PORT` answers each with the machine's name before what it said, `ask ADDRESS:PORT TEXT`
-//! sends one until there is an answer, and prints that.
+//! Datagrams for the tests' containers. `serve PORT` echoes each one after the machine's name. `ask ADDRESS:PORT TEXT` sends until it
+//! gets an answer, and prints that.
 
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -25,7 +25,7 @@ fn serve(port: u16) -> io::Result<()> {
     loop {
         let (length, from) = socket.recv_from(&mut buffer)?;
         let text = String::from_utf8_lossy(&buffer[..length]);
-        // Who is gone needs no answer.
+        // A client that has left needs no answer.
         let _ = socket.send_to(format!("{}: {text}", name.trim()).as_bytes(), from);
     }
 }

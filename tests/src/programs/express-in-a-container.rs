@@ -1,5 +1,5 @@
-//! The examples' web application (`examples/guests/web`) as a program for a container: the same pages, the same texts, the same check of its
-//! configuration. Asked to end, it takes in who waits already, answers what it has begun and ends.
+//! The examples' web application (`examples/guests/web`) for a container, with the same pages, texts and configuration check. On termination
+//! it accepts the waiting clients, finishes its requests and exits.
 //!
 //! With the variable `EXTENSION` it is the server of `extension.rs` instead, which saves linking one more program.
 
@@ -64,7 +64,7 @@ async fn main() -> ExitCode {
 /// A line of its log.
 fn say(line: &str) {
     use std::io::Write as _;
-    // Without anybody who reads it there is nothing to do about it.
+    // Ignore a closed standard output.
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
