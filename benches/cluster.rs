@@ -1,9 +1,8 @@
 //! Measures a cluster in this process against its targets: `cargo bench -p coracle-benches [-- PART..]`.
 //!
-//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, members (or members-writes, members-idle, members-catch-up,
-//! members-failover), network (or network-proxy, network-dns, network-services), containers (or containers-start, containers-many,
-//! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-density, wasm-cpu, wasm-hostile, wasm-shares); all of them without an argument.
-//! Times are real, on this machine as it is now: the figures of a busy one are worse, the CPU times less so.
+//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, members, network, containers, wasm. The last four have
+//! smaller parts, such as members-idle, in the `PARTS` of their modules. Without an argument all parts run. Times are real, on this machine as it is
+//! now: the figures of a busy one are worse, the CPU times less so.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! What both guests answer.
+//! The response of both guests.
 
 /// The whole answer.
 pub const ANSWER: &[u8] = b"hello";

@@ -1,4 +1,4 @@
-//! What asking the roles costs a request.
+//! The cost of RBAC for a request.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ const OBJECT: &str = "/api/v1/namespaces/default/configmaps/kube-root-ca.crt";
 const COUNT: usize = 1_000;
 const RUNS: u32 = 20_000;
 
-/// The same GET by the administrator, whom no role is asked about, and by one of 1,000 users who are bound to a role.
+/// The same GET by the administrator, which skips RBAC, and by one of 1,000 users with a role binding.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::builder().nodes(0).start().await?;
     for number in 0..COUNT {

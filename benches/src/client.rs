@@ -24,7 +24,7 @@ use tokio_rustls::client::TlsStream;
 /// The argument that makes the bench's program this client.
 pub const ARGUMENT: &str = "client";
 
-/// What the client is to do, and with whom.
+/// The client's work and its server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) address: SocketAddr,
@@ -33,7 +33,7 @@ pub(crate) struct Order {
     pub(crate) work: Work,
 }
 
-/// What the client is to do.
+/// The client's work.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Work {
     /// Creates objects over many connections; answers with the seconds that they took together.

@@ -1,5 +1,5 @@
-//! What a node adds to Docker Engine: a pod's start beside the same calls of the Engine, and many pods beside as many `docker run`. It
-//! needs Docker Engine, root, and Debian's busybox-static.
+//! A node's overhead over Docker Engine. It compares a pod's start with the same Engine calls, and many pods with as many
+//! `docker run`. It needs Docker Engine, root, and Debian's busybox-static.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,12 +20,12 @@ use crate::relay::Relay;
 use crate::report::median;
 use crate::{Report, Target, tunnel};
 
-/// What can be measured of containers, each by its own name; `containers` is all of them.
+/// The parts of this bench; `containers` selects all.
 pub const PARTS: [&str; 3] = ["containers-start", "containers-many", "containers-tunnel"];
 
 pub(crate) const SOCKET: &str = "/var/run/docker.sock";
 const IMAGE: &str = "coracle.bench/busybox:1";
-/// What finds the bench's own containers and network.
+/// The filter for the bench's own containers and network.
 const OURS: &str = "label=coracle.bench=yes";
 const BUSYBOX: &str = "/bin/busybox";
 pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/default/pods";
@@ -33,7 +33,7 @@ const STARTS: usize = 20;
 const PODS: usize = 100;
 const PATIENCE: Duration = Duration::from_mins(5);
 
-/// What is wanted about containers.
+/// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     if let Err(error) = image() {
         report.figure(&format!("no containers to measure with: {error:#}"), 0.0, "", Target::None);
@@ -60,7 +60,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     result
 }
 
-/// A member whose node asks the Engine at this socket, and the filter that finds what it has there.
+/// A member whose node asks the Engine at this socket, and the filter for its objects there.
 fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Member, String)> {
     network()?;
     let extras = Extras { docker: Some(socket.to_owned()), ..Extras::default() };
@@ -96,7 +96,7 @@ fn network_name() -> String {
     format!("coracle-bench-{}", std::process::id())
 }
 
-/// A network for what is compared: a node's pods are on one of its own, too, which costs the Engine more than its default one.
+/// A network for the baseline. A node's pods also have their own network, which costs the Engine more than its default one.
 fn network() -> anyhow::Result<()> {
     let arguments = ["network", "create", "--label", "coracle.bench=yes", &network_name()];
     let made = Command::new("docker").args(arguments).output()?;
@@ -104,7 +104,7 @@ fn network() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes containers, and what they leave, by these filters.
+/// Removes containers, and their leftovers, by these filters.
 pub(crate) fn remove(filters: &[&str]) -> anyhow::Result<()> {
     for filter in filters {
         for (list, remove) in [("ps", ["rm", "-fv"]), ("network", ["network", "rm"]), ("volume", ["volume", "rm"])] {
@@ -172,7 +172,7 @@ fn is_ready(pod: &Value) -> bool {
     conditions.into_iter().flatten().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Waits until so many pods whose names begin so are Ready; gives the last of them. A watch costs the machine nothing while it waits.
+/// Waits until `count` pods with this name prefix are Ready; gives the last of them. A watch costs the machine nothing while it waits.
 pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow::Result<Value> {
     let (mut done, mut last) = (BTreeSet::new(), Value::Null);
     let waiting = async {
@@ -189,8 +189,8 @@ pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow:
     Ok(last)
 }
 
-/// One pod after the other, each after the same calls of the Engine without a node. What of a start is the Engine's is the time for which
-/// it had a request of the node to answer.
+/// One pod after the other, each after the same calls of the Engine without a node. The Engine's share of a start is the time with an
+/// open request from the node.
 async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result<()> {
     let (mut ours, mut added, mut own, mut asked) = (Vec::new(), Vec::new(), Vec::new(), 0);
     let (mut client, mut pods) = (api.connect().await?, api.watch(NAMESPACE, None).await?);

@@ -1,4 +1,4 @@
-//! How well CPU limits hold, and what guests that spin do to the API's answers.
+//! The accuracy of CPU limits, and the effect of spinning guests on the API's latency.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ const SETTLED: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/spin:1";
 const SPIN: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (loop $again (br $again))))"#;
-/// A limit that is small, whose use is measured in time, and those whose use is measured in parts of them; in thousandths of a core.
+/// The limits, in thousandths of a core. The bench measures the small one in time, and the others as a share.
 const SMALL: u32 = 10;
 const LIMITS: [u32; 4] = [100, 300, 500, 900];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";

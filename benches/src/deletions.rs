@@ -16,8 +16,8 @@ const RUNS: usize = 7;
 const NODES: usize = 50;
 const NAMESPACES: &str = "/api/v1/namespaces";
 
-/// 5,000 pods as a collection: that no node has, and that run on fake nodes, without grace and with it (then each is gone when its
-/// node says so); and namespaces that hold nothing but what every namespace has. With fsync.
+/// Deletes collections of 5,000 pods: unbound ones, and ones on fake nodes with and without grace. With grace, the node confirms
+/// each deletion. Also deletes namespaces that hold only their default objects. With fsync.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder().nodes(0).data_dir(directory.path()).start().await?;

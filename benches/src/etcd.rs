@@ -73,7 +73,7 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
     bail!("etcd has no leader")
 }
 
-/// What a member says of itself.
+/// An etcd member's status.
 async fn status(address: SocketAddr) -> anyhow::Result<Value> {
     let stream = TokioIo::new(TcpStream::connect(address).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;

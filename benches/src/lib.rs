@@ -1,4 +1,4 @@
-//! Coracle's benches: what a cluster in this process does, against the project's targets.
+//! Coracle's benches: a cluster's performance, against the project's targets.
 //!
 //! Each module measures one thing and tells the [`Report`], which prints it with its target. `cluster.rs` runs them.
 

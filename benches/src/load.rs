@@ -20,11 +20,11 @@ use crate::client::{self, Order, Version, Work};
 const VALUE: usize = 1 << 10;
 /// How long a single request may take.
 const PATIENCE: Duration = Duration::from_mins(1);
-/// How often, and how far apart, a write is tried where nobody leads.
+/// How often, and how far apart, a write is tried without a leader.
 const TRIES: u32 = 1000;
 const RETRY: Duration = Duration::from_millis(5);
 
-/// What writes took.
+/// The rate and latencies of writes.
 #[derive(Clone, Debug)]
 pub(crate) struct Measured {
     /// Writes a second.
@@ -45,7 +45,7 @@ impl Measured {
     }
 }
 
-/// Something that can be written to.
+/// A target of writes.
 pub(crate) trait Load: Clone + Send + Sync + 'static {
     /// A connection to it.
     type Connection: Writes;
@@ -60,7 +60,7 @@ pub(crate) trait Writes: Send + 'static {
     fn write(&mut self, name: &str) -> impl Future<Output = anyhow::Result<()>> + Send;
 }
 
-/// So many writes by so many clients.
+/// Makes `writes` writes from `clients` clients.
 pub(crate) async fn run(target: &impl Load, name: &str, clients: usize, writes: usize) -> anyhow::Result<Measured> {
     let next = Arc::new(AtomicUsize::new(0));
     let mut connections = Vec::new();
@@ -128,7 +128,7 @@ impl Api {
         answer.with_context(|| format!("{method} {path} is not answered within {PATIENCE:?}"))?
     }
 
-    /// What happens to the objects at a path, from those that are there; to the one of this name, if one is given.
+    /// Watches the objects at a path, or only the named one, starting with the existing ones.
     pub(crate) async fn watch(&self, path: &str, name: Option<&str>) -> anyhow::Result<Watch> {
         let mut connection = self.connect().await?;
         let only = name.map(|name| format!("&fieldSelector=metadata.name%3D{name}")).unwrap_or_default();
@@ -142,7 +142,7 @@ impl Api {
 pub(crate) struct Watch {
     _connection: ApiConnection,
     body: Incoming,
-    /// What came of events that were not told yet.
+    /// The received bytes of events not yet returned.
     read: BytesMut,
 }
 
@@ -194,7 +194,7 @@ impl ApiConnection {
             if status == http::StatusCode::CREATED {
                 return Ok(());
             }
-            // Nobody leads for a moment, and nothing was written: as every client does, it asks again.
+            // The cluster briefly has no leader and wrote nothing. Retry, as every client does.
             ensure!(status == http::StatusCode::SERVICE_UNAVAILABLE, "{status}: {}", String::from_utf8_lossy(&answer));
             tokio::time::sleep(RETRY).await;
         }

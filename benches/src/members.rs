@@ -35,7 +35,7 @@ struct Order {
     extras: Extras,
 }
 
-/// What a member does beside serving the API.
+/// A member's services besides the API.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Extras {
     /// It opens node ports on the loopback.
@@ -57,7 +57,7 @@ pub(crate) struct WasmNode {
     pub(crate) images: Vec<(String, PathBuf)>,
 }
 
-/// What a member says once it runs.
+/// A member's report once it runs.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct Started {
     address: SocketAddr,
@@ -88,7 +88,7 @@ pub fn main() -> anyhow::Result<()> {
         if let Some((address, token)) = order.join {
             builder = builder.join(address, token);
         }
-        // Several members of one machine: who is not asked there leaves the ports to who is.
+        // Several members share the machine, so only the measured one opens node ports on localhost.
         let ports_at = if order.extras.node_ports { Ipv4Addr::LOCALHOST } else { Ipv4Addr::new(127, 0, 0, 2) };
         builder = builder.node_port_address(ports_at.into());
         if let Some(address) = order.extras.dns {
@@ -101,7 +101,7 @@ pub fn main() -> anyhow::Result<()> {
             ca_certificate: cluster.ca_certificate().to_owned(),
         };
         println!("{}", serde_json::to_string(&started)?);
-        // Until whoever started it is gone.
+        // Run until the parent process is gone.
         let _ = tokio::task::spawn_blocking(|| std::io::stdin().lock().read_to_end(&mut Vec::new())).await;
         anyhow::Ok(())
     })
@@ -140,7 +140,7 @@ impl Member {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start a member")?;
-        // Of the port, which no other has on this machine.
+        // The name comes from the port, which is unique on this machine.
         let name = format!("bench-{}", listen.port());
         let order = Order { name: name.clone(), directory: directory.to_owned(), listen, join, extras: extras.clone() };
         let mut text = serde_json::to_vec(&order)?;
@@ -179,7 +179,7 @@ impl Member {
         Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
     }
 
-    /// What another one joins its cluster by: where it is, and a token.
+    /// The address and token for joining this member's cluster.
     pub(crate) async fn door(&self) -> anyhow::Result<(String, String)> {
         let made = self.api().json("POST", "/coracle/v1/tokens", &json!({})).await?;
         let token = made["token"].as_str().context("there is a token")?;
@@ -198,10 +198,10 @@ impl Drop for Member {
     }
 }
 
-/// What can be measured of three members, each by its own name; `members` is all of them.
+/// The parts of this bench; `members` selects all.
 pub const PARTS: [&str; 4] = ["members-writes", "members-idle", "members-catch-up", "members-failover"];
 
-/// What is wanted about three members.
+/// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut members = three(directory.path(), &<[Extras; 3]>::default()).await?;

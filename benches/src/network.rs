@@ -1,5 +1,5 @@
-//! What the cluster's network costs: a service's port beside HAProxy and no proxy at all, the DNS, and how fast a thousand services follow
-//! their endpoints. Nothing here needs Docker or root.
+//! The cost of the cluster's network. It compares a Service port with HAProxy and with no proxy. It also measures the DNS, and endpoint
+//! updates of a thousand Services. Nothing here needs Docker or root.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -19,15 +19,15 @@ use crate::load::{Api, Measured};
 use crate::members::{Extras, Member, free_address, three};
 use crate::{Report, Target};
 
-/// What can be measured of the network, each by its own name; `network` is all of them.
+/// The parts of this bench; `network` selects all.
 pub const PARTS: [&str; 3] = ["network-proxy", "network-dns", "network-services"];
 
 const NODE_PORT: u16 = 30_080;
 const CONNECTIONS: usize = 32;
 const REQUESTS: usize = 40_000;
-/// Of connections of one request each: all rounds and ways together take fewer ports than a machine has.
+/// The number of single-request connections: all rounds and ways together take fewer ports than a machine has.
 const SHORT: usize = 1_500;
-/// How often each way is measured, one after the other, so that what else the machine does meets all alike.
+/// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 3;
 const SERVICES: usize = 1_000;
 const ENDPOINTS: usize = 10;
@@ -38,7 +38,7 @@ const PACED: usize = u16::MAX as usize;
 const PACED_RATE: f64 = 10_000.0;
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// What is wanted about the network.
+/// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     if wanted("network-proxy") || wanted("network-dns") {
@@ -198,7 +198,7 @@ async fn open(address: SocketAddr) -> anyhow::Result<Sender> {
     Ok(sender)
 }
 
-/// So many requests over so many connections at a time, each kept or opened anew for every request.
+/// Sends requests over concurrent connections, each kept alive or opened for every request.
 pub(crate) async fn requests_to(
     address: SocketAddr,
     connections: usize,
@@ -256,7 +256,7 @@ fn last_bytes(packet: &[u8], question: usize) -> Option<Vec<u8>> {
     (0..count).map(|record| packet.get(question + record * 16 + 15).copied()).collect()
 }
 
-/// Questions by several clients at once, each with some on their way; then so many a second as a busy node asks, each a while after the last.
+/// Measures pipelined queries of several clients, and then paced queries at a busy node's rate.
 fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Result<()> {
     const CLIENTS: usize = 2;
     const ON_THE_WAY: usize = 16;
@@ -303,7 +303,7 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
     Ok(())
 }
 
-/// The times that answers take at a steady rate, from when each question was due: who is late in asking waits longer.
+/// The latencies at a steady rate, from each query's due time. So a late send counts as waiting.
 fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect(dns)?;

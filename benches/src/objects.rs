@@ -90,7 +90,7 @@ pub(crate) async fn count(cluster: &Cluster, path: &str, selector: (&str, &str))
     Ok(items + list["metadata"]["remainingItemCount"].as_u64().unwrap_or(0) as usize)
 }
 
-/// Asks again until a collection has so many objects.
+/// Asks again until a collection has the wanted number of objects.
 pub(crate) async fn until_count(
     cluster: &Cluster,
     path: &str,

@@ -1,4 +1,4 @@
-//! A socket before that of Docker Engine: what passes is not touched, and it is noted while the Engine has a request to answer.
+//! A transparent relay in front of Docker Engine's socket. It measures the time with an open request.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +9,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinHandle;
 
-/// What the Engine was asked and not answered yet, and for how long in all there was something.
+/// The Engine's open requests, and its total busy time.
 #[derive(Debug, Default)]
 struct Account {
     waiting: usize,
@@ -91,7 +91,7 @@ fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Passes what comes on, and says each time that something came.
+/// Copies bytes, and calls `came` after each read.
 async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, came: impl Fn()) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {

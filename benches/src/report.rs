@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-/// What a figure should be.
+/// The target for a figure.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
     /// This or less.
     AtMost(f64),
     /// This or more.
     AtLeast(f64),
-    /// It is told for its own sake.
+    /// The figure has no target.
     None,
 }
 
@@ -71,17 +71,17 @@ pub(crate) async fn timed<T>(future: impl Future<Output = T>) -> (Duration, T) {
 /// The processor time of this process's threads from some moment on.
 pub(crate) struct CpuTime {
     counts: fn(&str) -> bool,
-    /// What each had used then, in nanoseconds.
+    /// Each thread's CPU time at the start, in nanoseconds.
     before: BTreeMap<OsString, u64>,
 }
 
 impl CpuTime {
-    /// That of all threads.
+    /// The CPU time of all threads.
     pub(crate) fn of_all() -> anyhow::Result<Self> {
         Self::of(|_| true)
     }
 
-    /// That of the threads that run guests and nothing else.
+    /// The CPU time of the threads that run guests and nothing else.
     pub(crate) fn of_guests() -> anyhow::Result<Self> {
         Self::of(|name| matches!(name, "coracle-service" | "coracle-guest" | "coracle-spins"))
     }
@@ -90,7 +90,7 @@ impl CpuTime {
         Ok(Self { counts, before: threads(counts)? })
     }
 
-    /// How much it is by now. What a thread used that has ended since is not in it: those that measure here are never idle for long.
+    /// The CPU time since the start. It omits threads that have ended, but the measured threads are never idle for long.
     pub(crate) fn used(&self) -> anyhow::Result<Duration> {
         let since = |(thread, now): (_, u64)| now - self.before.get(&thread).copied().unwrap_or_default();
         Ok(Duration::from_nanos(threads(self.counts)?.into_iter().map(since).sum()))
@@ -103,7 +103,7 @@ fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> 
     for task in std::fs::read_dir("/proc/self/task")? {
         let task = task?;
         let read = |file: &str| std::fs::read_to_string(task.path().join(file));
-        // One that ends meanwhile has neither.
+        // A thread that has just ended has neither file.
         let (Ok(name), Ok(text)) = (read("comm"), read("schedstat")) else { continue };
         if counts(name.trim_end()) {
             let nanos = text.split_whitespace().next().and_then(|field| field.parse().ok());

@@ -18,9 +18,8 @@ const RESTED: Duration = Duration::from_secs(11);
 
 /// 3,000 pods select a label that no node has, until all hundred get it; Events and fsync included.
 ///
-/// Once with nodes that are objects alone and have room for all, so that the time is the scheduler's and that of what it writes; and
-/// once with fake nodes of this process, which run the pods meanwhile and turn away what is beyond 110: such a pod waits for its
-/// back-off, as in Kubernetes.
+/// The first run has nodes without agents and with room for all pods, so it measures only the scheduler and its writes. The second
+/// has fake nodes, which run the pods and refuse more than 110. A refused pod waits for its back-off, as in Kubernetes.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder().nodes(0).data_dir(directory.path()).start().await?;
@@ -53,7 +52,7 @@ async fn place(cluster: &Cluster, report: &mut Report, title: &str, target: Targ
     Ok(())
 }
 
-/// A node without anybody behind it, Ready for as long as nobody misses its heartbeat.
+/// A Node without an agent, which stays Ready for its grace period.
 async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Result<()> {
     let name = format!("fake-{number}");
     let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});

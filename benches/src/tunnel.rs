@@ -1,5 +1,5 @@
-//! A GiB from a container of one member to a client at another one, through the encrypted tunnel between them: over a link as there is
-//! between two machines, beside a connection over the same link; and with everything on this machine, beside two HAProxies.
+//! Sends a GiB from a container of one member to a client at another, through their encrypted tunnel. Over a link like one between two
+//! machines, the baseline is a plain connection. On this machine alone, the baseline is two HAProxies.
 //!
 //! It needs Docker Engine, root, and `ip` and `tc` of Debian's iproute2.
 
@@ -21,7 +21,7 @@ use crate::network::{Proxy, haproxy};
 use crate::report::median;
 use crate::{Report, Target};
 
-/// The argument that makes the bench's program the sender: whoever connects gets so many bytes.
+/// The argument that makes the bench's program the sender: each client gets the given number of bytes.
 pub const SENDER: &str = "sender";
 /// The argument that makes it the client, on the other host: it reads from an address and says how many seconds it took.
 pub const READER: &str = "reader";
@@ -48,7 +48,7 @@ pub fn send() -> anyhow::Result<()> {
     for client in listener.incoming() {
         let mut client = client?;
         let pieces = TRANSFER / piece.len() as u64;
-        // One that goes before it has everything says so itself.
+        // A client that leaves early reports that itself.
         let _ = (0..pieces).try_for_each(|_| client.write_all(&piece));
     }
     Ok(())

@@ -1,6 +1,5 @@
-//! What WebAssembly pods cost: starts and short containers at the `Runtime` port, pods that run to their end, requests beside a native
-//! server, ten thousand pods on one node, how limits of processor time hold, what hostile guests do to a neighbour, and
-//! what one that computes has beside it.
+//! The cost of WebAssembly pods. The parts measure starts, short containers and pods, requests against a native server, and ten
+//! thousand pods on a node. Others measure CPU limits, the effect of hostile guests, and a computing guest's share beside a service.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,14 +18,14 @@ mod short;
 
 pub use serving::{ARGUMENT, main};
 
-/// What can be measured of WebAssembly, each by its own name; `wasm` is all of them.
+/// The parts of this bench; `wasm` selects all.
 pub const PARTS: [&str; 7] =
     ["wasm-start", "wasm-short", "wasm-http", "wasm-hostile", "wasm-shares", "wasm-density", "wasm-cpu"];
 
 /// How long a part may take.
 const PART_MAX: Duration = Duration::from_mins(5);
 
-/// What is wanted about WebAssembly. The guests that serve are built below `target`.
+/// Runs the selected parts. The guests that serve are built below `target`.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool, target: &Path) -> anyhow::Result<()> {
     if wanted("wasm-start") {
         in_time("wasm-start", port::starts(report)).await?;
@@ -66,11 +65,11 @@ async fn in_time(part: &str, work: impl Future<Output = anyhow::Result<()>>) -> 
 
 /// The guests that are programs.
 struct Guests {
-    /// Of WASI 0.2: an instance for each request.
+    /// The guest for WASI 0.2: an instance for each request.
     hello2: PathBuf,
-    /// Of WASI 0.3: instances that answer many requests.
+    /// The guest for WASI 0.3: instances that answer many requests.
     hello3: PathBuf,
-    /// Those of the tests that do their worst, by name.
+    /// The hostile guests of the tests, by name.
     hostile: [(&'static str, PathBuf); 2],
 }
 
@@ -85,7 +84,7 @@ pub(crate) fn built(target: &Path, manifest: &str, kind: &str) -> anyhow::Result
         .arg(root.join(manifest).join("Cargo.toml"))
         .arg("--target-dir")
         .arg(&target)
-        // They are of the host's compilation.
+        // These flags are meant for the host's build.
         .env_remove("CARGO_ENCODED_RUSTFLAGS")
         .status()
         .context("cargo cannot be started")?;

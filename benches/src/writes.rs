@@ -22,7 +22,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let (rate, cpu) = creates(CONFIG_MAPS, &map, 20_000).await?;
     report.figure("creates of 1 KiB ConfigMaps, TLS, 32 clients, fsync", rate, "/s", Target::AtLeast(5000.0));
     report.figure("  the server's processor time for each", cpu.as_secs_f64() * 1e3, "ms", Target::AtMost(0.15));
-    // Of a scheduler that nobody is: what placing them costs is another figure.
+    // The pods name an absent scheduler, because another bench measures placement.
     let mut pod = pod(0, &json!({"schedulerName": "nobody"}));
     pod["metadata"]["name"] = "NAME".into();
     let (rate, cpu) = creates(PODS, &pod, 5_000).await?;

@@ -13,13 +13,13 @@ use crate::objects::deployment;
 use crate::{Report, Target};
 
 const PODS: usize = 10_000;
-/// Those that serve, in the place of as many that sleep.
+/// The serving pods, which replace as many sleeping ones.
 const SERVING: usize = 1_000;
-/// Those that use their memory, how much of it, and their limit.
+/// The pods that fill their memory: their number, usage and limit.
 const FULL: usize = 200;
 const FILLED: u64 = 15 << 20;
 const LIMIT: &str = "16Mi";
-/// How long it is looked what they cost when nothing happens, and how long nothing happens before.
+/// How long the bench measures the idle cost, and how long it waits before.
 const IDLE: Duration = Duration::from_secs(20);
 const SETTLED: Duration = Duration::from_secs(5);
 /// Requests that are on their way at one time.
@@ -52,7 +52,8 @@ const FILLS: &str = r#"(module
     (i64.store (i32.const 152) (i64.const 3600000000000))
     (loop $again (drop (call $poll (i32.const 128) (i32.const 256) (i32.const 1) (i32.const 320))) (br $again))))"#;
 
-/// A Deployment of sleeping pods, which have no token, until all of them are Ready, what they cost then, and a thousand pods of a service that answer once each.
+/// Measures a Deployment of sleeping pods without tokens: the time until all are Ready, and their idle cost. Then a thousand service pods answer once
+/// each.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let sleeps = directory.path().join("sleeps.wat");
@@ -63,7 +64,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let extras = Extras { wasm: Some(node), ..Extras::default() };
     let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
     let api = member.api();
-    // The first one compiles, and makes what all of them share.
+    // The first one compiles, and creates the shared state.
     deploy(&api, "first", SLEEPS_IMAGE, 1).await?;
     until_ready(&api, "first", 1).await?;
     scale(&api, "first", 0).await?;
@@ -92,8 +93,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     services(report, &api).await
 }
 
-/// What a process holds for instances beyond the memory that they use of their own. It is another process: what these gave back would
-/// hide what the next ones take.
+/// A process's overhead for instances beyond their own memory. It uses a new process, because freed memory would hide the next allocations.
 async fn beyond_limits(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let fills = directory.path().join("fills.wat");
@@ -146,8 +146,7 @@ async fn services(report: &mut Report, api: &Api) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Pods without a token: each folder that a guest may open is a descriptor of the node's process, and a machine may not have twice as many
-/// as there are pods.
+/// Deploys pods without a token. Each guest folder takes a file descriptor, and the machine may not allow two for every pod.
 async fn deploy(api: &Api, name: &str, image: &str, replicas: usize) -> anyhow::Result<()> {
     let mut deployment = deployment(name, image, replicas);
     deployment["spec"]["template"]["spec"]["automountServiceAccountToken"] = false.into();

@@ -1,5 +1,4 @@
-//! What the clients of a service notice of hostile guests on its node: how long they wait while other pods do their worst, within limits
-//! of their own, and are made again soon after they are ended.
+//! A service's latency beside hostile guests. Those pods do their worst within their limits, and return soon after they end.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -20,20 +19,20 @@ use crate::{Report, Target};
 const REQUESTS: usize = 5_000;
 /// Hostile pods at one time.
 const AT_ONCE: usize = 4;
-/// How many times as long as on an idle node 99 % of requests may take beside any of them: no longer, but for what a machine's noise does.
+/// The allowed p99 latency beside a hostile guest, as a multiple of an idle node's. The margin covers the machine's noise.
 const TIMES_AS_LONG: f64 = 2.0;
-/// How long after its end a pod is made again: the shortest time after which a node may be told to begin a container again
-/// (`crashLoopBackOff.maxContainerRestartPeriod`, KEP-4603), and a tenth of it, which takes clients of the API.
+/// The delays before a pod is created again. The first is the shortest configurable restart delay
+/// (`crashLoopBackOff.maxContainerRestartPeriod`, KEP-4603). Only API clients can reach the second.
 const AGAIN: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(100)];
-/// The real-time priority of who goes before all others. Any will do: nobody else has one.
+/// The client's real-time priority. Any value works, because no other thread has one.
 const FIRST: &str = "1";
 const PATIENCE: Duration = Duration::from_mins(1);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// What those do that do no harm: what is measured beside them is what making pods so often costs, whatever they do.
+/// The harmless control case, which measures only the cost of creating pods so often.
 const HARMLESS: &str = "end at once";
 
-/// What guests do, and the text of their program, or its image and arguments.
+/// The behaviour of each guest, and the text of its program, or its image and arguments.
 const KINDS: [(&str, Program); 9] = [
     (HARMLESS, Program::Text(r#"(module (func (export "_start")))"#)),
     ("loop without end", Program::Text(r#"(module (func (export "_start") (loop $again (br $again))))"#)),
@@ -150,7 +149,7 @@ fn has_begun(pod: &Value) -> bool {
 
 /// The time within which 99 % of a client's requests are answered.
 ///
-/// It stands for a client on another host: its thread goes before all others, so that it waits for its answers and not for a processor. Niceness
+/// It stands for a client on another host. Its thread goes before all others, so that it waits for its answers and not for a processor. Niceness
 /// is not enough for that: a thread that is woken may wait for the kernel's next tick while another one spins.
 async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
     let requests = move || {
@@ -176,7 +175,7 @@ fn go_first() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes the pod, and makes it again so long after each end.
+/// Makes the pod, and makes it again with a delay after each end.
 async fn again_and_again(api: Api, pod: Value, again: Duration) -> anyhow::Result<()> {
     let name = pod["metadata"]["name"].as_str().context("it has a name")?;
     let (mut client, mut pods) = (api.connect().await?, api.watch(PODS, Some(name)).await?);

@@ -1,5 +1,4 @@
-//! Containers at the `Runtime` port, without a node: a host of the bench's own hears what the runtime tells, and gives it to whom it
-//! concerns.
+//! Containers at the `Runtime` port, without a node. The bench's own host routes the runtime's events to each pod.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,7 +21,7 @@ use crate::{Report, Target};
 
 const STARTS: usize = 2_000;
 const SHORT: u32 = 10_000;
-/// Those before the first that counts, in each pod.
+/// The unmeasured first containers of each pod.
 const WARM_UP: u32 = 100;
 /// Pods that have a container at the same time.
 const AT_ONCE: usize = 8;
@@ -36,7 +35,7 @@ const SPEAKS: &str = r#"(module
 /// It ends at once.
 pub(super) const ENDS: &str = r#"(module (memory (export "memory") 1) (func (export "_start")))"#;
 
-/// What a pod hears.
+/// A message for a pod.
 #[derive(Debug)]
 enum Heard {
     Event(RuntimeEvent),
@@ -44,7 +43,7 @@ enum Heard {
     Output(Instant),
 }
 
-/// Gives each pod what is its own.
+/// Routes each message to its pod.
 #[derive(Debug)]
 struct Host(BTreeMap<Uid, UnboundedSender<Heard>>);
 
@@ -87,7 +86,7 @@ impl RuntimeHost for Host {
     }
 }
 
-/// A pod, and what it hears.
+/// A pod and its messages.
 struct Pod {
     runtime: Arc<WasmRuntime>,
     uid: Uid,
@@ -136,7 +135,7 @@ impl Pod {
         self.heard.recv().await.context("the runtime is gone")
     }
 
-    /// What an event says, as soon as one comes that says it.
+    /// Waits for the first event that `says` accepts.
     async fn until<T>(&mut self, says: impl Fn(RuntimeEvent) -> Option<T>) -> anyhow::Result<T> {
         loop {
             if let Heard::Event(event) = self.hear().await?
@@ -178,8 +177,8 @@ impl Pod {
     }
 }
 
-/// From the command that starts a container to its guest's first word, code compiled before: one after the other, by the clock of who
-/// hears it. It includes the guest's first instructions and its one write.
+/// The time from a start command until the host sees the guest's first output, with precompiled code, one container at a time. It
+/// includes the guest's first instructions and its one write.
 pub(super) async fn starts(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut pods = pods(directory.path(), SPEAKS, 1).await?;

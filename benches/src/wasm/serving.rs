@@ -1,5 +1,5 @@
-//! Requests to services of WebAssembly through a node port, beside what else could serve them: a native server, and `wasmtime serve` with
-//! the same modules. Each is in a process that is not the clients', and each is reached directly and through a node port.
+//! Requests to services of WebAssembly through a node port, against a native server, and `wasmtime serve` with the same modules. Each is
+//! in a process that is not the clients', and each is reached directly and through a node port.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -24,14 +24,13 @@ pub const ARGUMENT: &str = "native";
 
 const CONNECTIONS: usize = 32;
 const REQUESTS: usize = 20_000;
-/// How often each way is measured, one after the other, so that what else the machine does meets all alike.
+/// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 3;
 /// The node ports: one for each way that leads through one.
 pub(super) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// The native server's program, made as whoever writes a service in Rust makes one. It says its address, and serves until whoever started
-/// it is gone.
+/// The native server, written as a typical Rust service. It prints its address and serves until its parent is gone.
 #[expect(clippy::print_stdout, reason = "its answer to the process that started it")]
 pub fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -93,7 +92,7 @@ impl Drop for Server {
     }
 }
 
-/// A way to a server, and what was measured of it.
+/// A route to a server, and its measurements.
 struct Way {
     what: String,
     address: SocketAddr,
@@ -106,8 +105,8 @@ impl Way {
     }
 }
 
-/// Requests over 32 connections to services of WASI 0.2, which have an instance for each request, and of WASI 0.3, whose instances answer
-/// many; to `wasmtime serve` with both; and to a native server.
+/// Requests over 32 connections to services of WASI 0.2 (an instance a request) and WASI 0.3 (reused instances). The baselines are
+/// `wasmtime serve` with both, and a native server.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let images = vec![(image(2), guests.hello2.clone()), (image(3), guests.hello3.clone())];
@@ -214,7 +213,7 @@ pub(super) async fn serve(api: &Api, name: &str, image: &str, port: u16) -> anyh
     Ok(())
 }
 
-/// Waits for a first answer; what goes wrong before it, as while the image is compiled, is told only when it does not come.
+/// Waits for a first answer. Earlier errors, such as those during compilation, count only if it never comes.
 pub(super) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {

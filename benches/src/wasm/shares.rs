@@ -1,4 +1,4 @@
-//! What a guest that only computes has of the processor beside a service that is never idle. Neither asks for any.
+//! A computing guest's CPU share beside a service that is never idle. Neither has a CPU request.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::network::requests_to;
 use crate::{Report, Target};
 
 const CONNECTIONS: usize = 32;
-/// Requests before the clock is looked at again.
+/// The requests between two checks of the clock.
 const REQUESTS: usize = 10_000;
 /// How long the service is asked: the node's figures are of ten seconds and more, and all of that should lie within.
 const ASKED: Duration = Duration::from_secs(40);

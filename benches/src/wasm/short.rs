@@ -14,7 +14,7 @@ use crate::{Report, Target};
 const RUNS: usize = 3_000;
 /// Requests that are on their way at one time.
 const CONCURRENCY: usize = 64;
-/// How often it is looked whether all are done: each look goes over all pods.
+/// The polling interval. Each poll scans all pods.
 const LOOK: Duration = Duration::from_millis(20);
 const PATIENCE: Duration = Duration::from_mins(3);
 const IMAGE: &str = "example.com/ends:1";
