@@ -1,5 +1,5 @@
-//! A kube-rs controller tested against real Deployments, ReplicaSets, a scheduler and nodes under virtual time: what takes
-//! twenty minutes in a cluster takes milliseconds here, without Docker, etcd or a network.
+//! A kube-rs controller tested against real Deployments, ReplicaSets, a scheduler and nodes under virtual time. Twenty
+//! minutes of a cluster take milliseconds here, without Docker, etcd or a network.
 //!
 //! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example controller_test` shows it.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]
@@ -28,7 +28,7 @@ mod sleeper {
     /// How long after it became Available a Deployment is scaled to nothing, in seconds.
     pub(crate) const SLEEP_AFTER: &str = "example.com/sleep-after-seconds";
 
-    /// What the controller works with. Its clock is an argument: in production `SystemTime::now`, in a test the cluster's.
+    /// The controller's context. Its clock is an argument: in production `SystemTime::now`, in a test the cluster's.
     pub(crate) struct Context {
         pub(crate) client: Client,
         pub(crate) clock: Box<dyn Fn() -> SystemTime + Send + Sync>,

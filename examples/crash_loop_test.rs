@@ -1,4 +1,4 @@
-//! A test of what real WebAssembly pods do over minutes, in moments: the service of `examples/web` under virtual time.
+//! Tests minutes of real WebAssembly pods in moments: the service of `examples/web` under virtual time.
 //!
 //! `cargo run -p coracle-examples --example crash_loop_test` shows it; `cargo test -p coracle-examples` tests it.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]

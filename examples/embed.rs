@@ -1,5 +1,4 @@
-//! A cluster in a program: the Deployment of `examples/web` runs in memory, without a socket, and a real `kube::Client`
-//! that is wired to it in the process looks at it.
+//! A cluster in a program. The Deployment of `examples/web` runs in memory without a socket, and an in-process `kube::Client` reads it.
 //!
 //! `cargo run -p coracle-examples --example embed`
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]

@@ -1,5 +1,5 @@
-//! A kube-rs operator for a resource of its own, tested in one process under virtual time: the definition with a CEL rule,
-//! the status, a finalizer, and an owned Deployment whose pods start.
+//! A kube-rs operator for a resource of its own, tested in one process under virtual time. It covers the definition with a
+//! CEL rule, the status, a finalizer, and an owned Deployment whose pods start.
 //!
 //! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example operator_test` shows it.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]

@@ -3,4 +3,4 @@
 //! - `embed.rs`: a cluster in memory that runs a Deployment of WebAssembly pods, through a `kube::Client` in the process.
 //! - `controller_test.rs`: a kube-rs controller tested against a cluster under virtual time.
 //!
-//! `web/` holds the manifests that `coracle up -f examples/web` applies, `guests/` what runs in their pods.
+//! `web/` holds the manifests that `coracle up -f examples/web` applies, `guests/` the programs of their pods.

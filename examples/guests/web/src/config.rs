@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What the application is told through its ConfigMap.
+/// The application's settings from its ConfigMap.
 pub(crate) struct Config {
     pub(crate) database_host: String,
     pub(crate) database_user: String,

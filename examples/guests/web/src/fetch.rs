@@ -5,7 +5,7 @@ use std::io::Read;
 use wasip2::http::outgoing_handler;
 use wasip2::http::types::{ErrorCode, Fields, OutgoingRequest, Scheme};
 
-/// What `http://HOST/` answers.
+/// The response of `http://HOST/`.
 pub(crate) fn get(host: &str) -> Result<String, ErrorCode> {
     let request = OutgoingRequest::new(Fields::new());
     let set = request

@@ -14,8 +14,8 @@ use wasip2::http::types::{Fields, IncomingRequest, Method, OutgoingBody, Outgoin
 
 use crate::config::Config;
 
-/// What runs once, before the first request: connects to the database with the configured password.
-/// A failure ends the process with exit code 1, as it would any web application's.
+/// Runs once, before the first request: connects to the database with the configured password. A failure ends the
+/// process with exit code 1, as it would any web application's.
 pub fn start(version: &str) {
     println!("express-api {version} is starting");
     let config = match Config::from_env() {
@@ -33,9 +33,8 @@ fn fail(reason: &str) -> ! {
     std::process::exit(1)
 }
 
-/// Answers one request: `/` greets, `/healthz` is for probes, `/fetch?HOST` asks another service and passes its answer
-/// on, `/wait/MILLISECONDS` takes its time, and two pages show what becomes of them: `/crash` panics, and `/memory/MEBIBYTES`
-/// takes so much.
+/// Answers one request. `/` greets, `/healthz` is for probes, `/fetch?HOST` relays another service's answer, and
+/// `/wait/MILLISECONDS` sleeps. Two pages show failures: `/crash` panics, and `/memory/MEBIBYTES` allocates.
 pub fn handle(version: &str, request: &IncomingRequest, out: ResponseOutparam) {
     let path = request.path_with_query().unwrap_or_else(|| "/".to_owned());
     let (page, query) = path.split_once('?').unwrap_or((&path, ""));
@@ -59,7 +58,7 @@ pub fn handle(version: &str, request: &IncomingRequest, out: ResponseOutparam) {
     }
 }
 
-/// What a page answers that is told a number.
+/// The response of a page that takes a number.
 fn numbered(number: &str, page: impl FnOnce(u32) -> String) -> (u16, String) {
     number.parse().map_or_else(|_| (400, format!("no number: {number}\n")), |number| (200, page(number)))
 }
