@@ -107,7 +107,7 @@ pub fn main() -> anyhow::Result<()> {
 }
 
 /// A connection that offers one version of HTTP, and speaks it.
-#[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
 pub(crate) async fn connect(order: &Order, version: Version) -> anyhow::Result<TokioIo<TlsStream<TcpStream>>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(order.ca_certificate.as_bytes())?)?;

@@ -199,7 +199,7 @@ pub(crate) fn new_key() -> Result<KeyPair, Error> {
 
 /// The one provider of ciphers. Both sides exchange keys by X25519 where they can. The library's own first choice is secp384r1, on which a cluster with
 /// many short connections between members spent a sixth of its processor time.
-#[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);

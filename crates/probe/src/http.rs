@@ -74,7 +74,7 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>, authority: 
 /// # Errors
 ///
 /// When the other end speaks no TLS, or none that is understood here.
-#[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
 pub async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<TlsStream<Compat<ByteStream>>, String> {
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))

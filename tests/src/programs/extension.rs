@@ -20,7 +20,7 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
 const VERSION: &str = "sea.example.com/v1";
 
 pub(crate) async fn serve() -> Result<Infallible, Box<dyn Error>> {
-    #[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
+    #[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
     let provider = Arc::new(crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(var("FRONT_PROXY_CA")?.as_bytes())?)?;
