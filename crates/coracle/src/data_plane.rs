@@ -1,4 +1,4 @@
-//! The data plane of a member (`coracle-network`): what it is given of the member, and the start of its parts.
+//! Connects a member to its data plane (`coracle-network`) and starts its parts.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
@@ -152,7 +152,7 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
 ///
 /// # Errors
 ///
-/// When the input says something else, or nobody hears the answers.
+/// When the input is not a valid order, or the output is closed.
 #[cfg(feature = "docker")]
 pub async fn help_host_network() -> std::io::Result<()> {
     #[cfg(target_os = "linux")]

@@ -1,6 +1,6 @@
 //! Whether a node takes a pod at all: pods may be bound by hand, past the scheduler.
 //!
-//! A pod that is refused is `Failed` at once, with the kubelet's reason. What runs already is never asked again.
+//! A pod that is refused is `Failed` at once, with the kubelet's reason. The node never checks a running pod again.
 //!
 //! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
 
@@ -27,14 +27,14 @@ pub(crate) const INFEASIBLE: &str = "Infeasible";
 pub(crate) struct Rejection {
     /// `status.reason`.
     pub(crate) reason: &'static str,
-    /// The Event's message, and what follows `Pod was rejected: ` in `status.message`.
+    /// The Event's message, which also follows `Pod was rejected: ` in `status.message`.
     pub(crate) message: String,
 }
 
 /// Amounts by resource: thousandths for `cpu`, else whole units.
 type Amounts = BTreeMap<String, i64>;
 
-/// What the pods of a node ask for together: a node may have ten thousand of them, which nobody adds up for each new one.
+/// The total requests of a node's pods. A running total avoids summing ten thousand pods for each new one.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The pod that holds each host port, by number, UDP and address.
@@ -150,7 +150,7 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
         "memory" => "OutOfmemory",
         "pods" => "OutOfpods",
         "ephemeral-storage" => "OutOfephemeral-storage",
-        // A device that nobody here can allocate.
+        // A device that this node cannot allocate.
         _ => "UnexpectedAdmissionError",
     };
     let message = format!(

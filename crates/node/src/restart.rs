@@ -26,7 +26,7 @@ pub struct Termination {
     pub signal: Option<i32>,
     /// `Completed`, `Error`, `OOMKilled`, ...
     pub reason: String,
-    /// What it left to say.
+    /// The termination message.
     pub message: Option<String>,
     /// When it started, where it did.
     pub started_at: Option<Timestamp>,
@@ -78,7 +78,7 @@ impl CrashLoop {
         self.entry.map(|entry| (entry.wait, entry.charged))
     }
 
-    /// Forgets that it failed: what it runs is another image now.
+    /// Forgets earlier failures, because the image has changed.
     pub(crate) fn restart(&mut self) {
         self.entry = None;
     }

@@ -21,7 +21,7 @@ use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 
 use crate::{Connect, authority, open, rooted};
 
-/// What is asked for.
+/// The request of an HTTP probe.
 #[derive(Debug)]
 pub(crate) struct Get<'a> {
     pub(crate) host: Option<&'a str>,
@@ -34,7 +34,7 @@ pub(crate) struct Get<'a> {
 enum Failed {
     /// The probe cannot be made as the pod asks for it.
     Request(String),
-    /// Nobody answered.
+    /// The server did not answer.
     Transport(String),
 }
 
@@ -74,7 +74,7 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>, authority: 
 /// # Errors
 ///
 /// When the other end speaks no TLS, or none that is understood here.
-#[expect(deprecated, reason = "ring stays the provider: see the dependencies in ARCHITECTURE.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
 pub async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<TlsStream<Compat<ByteStream>>, String> {
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -92,7 +92,7 @@ async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empt
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(transport)?;
     let answer = sender.send_request(request);
     tokio::pin!(connection, answer);
-    // The connection is driven until the answer's head is there; the body is nobody's.
+    // The connection is driven until the answer's head is there; the probe ignores the body.
     tokio::select! {
         biased;
         answer = &mut answer => Ok(answer.map_err(transport)?.status().as_u16()),

@@ -29,7 +29,7 @@ pub(crate) struct Pod {
 #[derive(Debug)]
 struct Volume {
     folder: Folder,
-    /// Its files come from the cluster: guests only read them, whatever the mount says.
+    /// Its files come from the cluster: guests only read them, even with a writable mount.
     given: bool,
 }
 
@@ -66,8 +66,8 @@ impl Pod {
         Ok(())
     }
 
-    /// Finds or makes everything that a container mounts. WASI gives guests folders, never single files: what is mounted as a
-    /// file is put into a folder of the container's own.
+    /// Finds or makes everything that a container mounts. WASI gives guests folders, never single files: a mounted file is
+    /// put into a folder of the container's own.
     pub(crate) fn prepare(&self, spec: &ContainerSpec) -> Result<Prepared, String> {
         let mut preopens: Vec<Preopen> = Vec::new();
         let mut made: BTreeMap<String, Folder> = BTreeMap::new();

@@ -24,7 +24,7 @@ pub(crate) struct Program {
     code: RwLock<Arc<Code>>,
     /// Whether it asks to be told of its termination: then it ends by itself.
     pub(crate) hears_termination: bool,
-    /// Whether it asks what its pod is.
+    /// Whether the program imports its pod's metadata.
     pub(crate) asks_for_pod: bool,
 }
 
@@ -122,7 +122,7 @@ pub(crate) enum Command {
     Wasi3(wasmtime_wasi::p3::bindings::CommandPre<Guest>),
 }
 
-/// What answers HTTP requests: `wasi:http/incoming-handler` of 0.2, or `wasi:http/handler` of 0.3.
+/// The HTTP handler: `wasi:http/incoming-handler` of 0.2, or `wasi:http/handler` of 0.3.
 #[derive(Clone)]
 pub(crate) enum Handler {
     Wasi2(wasmtime_wasi_http::p2::bindings::ProxyPre<Guest>),
@@ -135,7 +135,7 @@ fn link_module(flavor: &Flavor, module: &Module) -> Result<Result<Linked, String
     Ok(linked.map_err(|error| format!("{error:#}")))
 }
 
-/// Whether a component imports this function of an interface whose name starts so; toolchains leave out what a program does not use.
+/// Whether a component imports this function of an interface whose name starts so; toolchains leave out unused imports.
 fn imports_function(engine: &Engine, component: &Component, interface: &str, function: &str) -> bool {
     component.component_type().imports(engine).any(|(name, import)| match import.ty {
         ComponentItem::ComponentInstance(instance) if name.starts_with(interface) => {
@@ -180,7 +180,7 @@ enum Version {
     Wasi3,
 }
 
-/// The newer of what is there.
+/// The newest version present.
 fn version(has_2: bool, has_3: bool) -> Option<Version> {
     if has_3 { Some(Version::Wasi3) } else { has_2.then_some(Version::Wasi2) }
 }

@@ -1,6 +1,6 @@
 //! The few programs that a Wasm container has beside its own: `ls`, `cat`, and `tar` and `test` for `kubectl cp`.
 //!
-//! They see what the guest sees, and nothing else: each volume is a capability, so no link leads out of one.
+//! They see only the guest's volumes: each volume is a capability, so no link leads out of one.
 
 mod look;
 
@@ -14,7 +14,7 @@ use coracle_guest_contract::absolute;
 use crate::surroundings::Preopen;
 use crate::volume::innermost;
 
-/// What `tar` ends with when something went wrong.
+/// The exit code of a failed `tar`.
 const TAR_FAILED: i32 = 2;
 /// The deepest folder that is packed.
 const DEPTH_MAX: usize = 128;
@@ -37,7 +37,7 @@ pub(crate) enum Tool {
 }
 
 impl Tool {
-    /// The program that a command means; `None`: none of these. An error is what it would say of its arguments.
+    /// The program that a command means; `None`: none of these. An error is the tool's message about its arguments.
     pub(crate) fn of(command: &[String]) -> Option<Result<Self, String>> {
         let program = command.first()?.rsplit('/').next()?;
         match program {
@@ -159,7 +159,7 @@ fn pack(preopens: &[Preopen], paths: &[String], stdout: &mut dyn Write) -> io::R
         let name = if name.as_os_str().is_empty() { PathBuf::from(".") } else { name };
         append(&mut archive, &dir, &inside, &name, 0).map_err(named)
     });
-    // An archive that has an end counts as whole, whatever else is told of it.
+    // A terminated archive would count as complete despite any error.
     open.set(packed.is_ok());
     packed.and_then(|()| archive.finish())
 }
@@ -300,7 +300,7 @@ fn place<R: Read>(dir: &Dir, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::
     match entry.header().entry_type() {
         tar::EntryType::Directory => dir.create_dir_all(path),
         tar::EntryType::Regular | tar::EntryType::Continuous => {
-            // What is there may be a link: the file takes its place.
+            // The existing entry may be a link: the file takes its place.
             if dir.symlink_metadata(path).is_ok_and(|found| !found.is_dir()) {
                 dir.remove_file(path)?;
             }

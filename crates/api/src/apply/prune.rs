@@ -1,4 +1,4 @@
-//! Takes away what a manager applied before, does not apply any more, and nobody else owns.
+//! Removes the fields that a manager no longer applies and no other manager owns.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::schema::Schema;
 
 /// The merged object without the fields that were given up.
 ///
-/// `last` is what the manager owned by its previous apply, `managed` everything that somebody owns now, the new configuration's
-/// paths among it. A struct goes when all that was in it goes; what nobody ever owned stays as long as what holds it stays.
+/// `last` has the fields of the manager's previous apply. `managed` has all owned fields, including the new configuration's. A
+/// struct goes with its last field. A field that never had an owner stays as long as its parent.
 pub(super) fn prune(schema: &Schema, spec: Spec<'_>, merged: Value, last: &FieldSet, managed: &FieldSet) -> Value {
     if last.difference(managed).is_empty() {
         return merged;

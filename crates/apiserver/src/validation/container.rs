@@ -11,7 +11,7 @@ use super::volume::{check_descending_path, check_field_ref, check_resource_ref};
 use super::{placement, resources};
 use crate::kinds::value::{items, text};
 
-/// What a container may refer to in its pod.
+/// The parts of a pod that a container may refer to.
 #[derive(Debug)]
 pub(crate) struct PodContext {
     /// The names of the pod's volumes that are right.

@@ -1,4 +1,4 @@
-//! A container's image: which policy, what is said, and when to try again.
+//! A container's image: pull policy, Events and retries.
 //!
 //! Source of the texts: the kubelet's image manager.
 
@@ -31,7 +31,7 @@ impl Container {
         }
     }
 
-    /// Whether its image can still say what makes the pod's sandbox, because it is not created yet.
+    /// Whether the container's image can still decide the sandbox's runtime, because the container is not created yet.
     pub(crate) fn may_decide(&self) -> bool {
         matches!(self.step, Step::Idle | Step::Pulling { .. } | Step::PullBackOff { .. } | Step::Pulled)
     }
@@ -136,7 +136,7 @@ impl Container {
         };
         let Some((event_reason, event, message)) = message else { return };
         let now = context.now.mono;
-        // What does not change by trying is said once; a failed pull each time.
+        // A permanent error is reported once, a failed pull each time.
         let is_pull = matches!(error, ImageError::Pull(_) | ImageError::OtherKind(..));
         if is_pull || before != Some(reason) {
             self.event(pod, context, EventType::Warning, event_reason, event);

@@ -1,4 +1,4 @@
-//! A container from before the agent started: what was kept of it, and what its Kubernetes status says.
+//! Restores a container from its checkpoint and its Kubernetes status.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::runtime::{ExistingContainer, RuntimeKind};
 use crate::size::Size;
 use crate::{NodeConfig, Termination};
 
-/// What is said of a container that was not found again.
+/// The message for a container that the agent did not find again.
 const NOT_FOUND: &str = "The container could not be located after the node restarted";
 
 impl Container {
-    /// What to keep of it.
+    /// The container's checkpoint.
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
         let backoff = self.crash_loop.entry().map(|(wait, charged)| {
             (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), now.wall - now.mono.saturating_since(charged))
@@ -36,8 +36,8 @@ impl Container {
         }
     }
 
-    /// Becomes what it was. A running container that the runtime still has is taken over;
-    /// one that it lost starts again as the policy says, without a wait, because it did not fail.
+    /// Restores the container. The agent adopts it if the runtime still runs it. A lost container restarts by its
+    /// policy without back-off, because it did not fail.
     pub(crate) fn restore(
         &mut self,
         kept: ContainerCheckpoint,

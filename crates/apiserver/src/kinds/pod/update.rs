@@ -1,4 +1,4 @@
-//! What may change in a pod, and what may not.
+//! The mutable and immutable fields of a pod.
 
 use coracle_api::pod;
 use serde_json::Value;
@@ -99,7 +99,7 @@ fn check_tolerations(new: &[Value], old: &[Value], path: &FieldPath, causes: &mu
     }
 }
 
-/// Puts back everything that may change; what differs still may not.
+/// Resets every mutable field. Any remaining difference is forbidden.
 fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut kept = new.clone();
     for list in ["containers", "initContainers"] {
