@@ -47,7 +47,9 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
         if why.starts_with("Container c exits with code 2 after it prints: no database\n") { Ok(()) } else { Err(why) }
     });
     let status = coracle("status").ok();
-    for part in ["leader", "2 of 3 well", "pod/broken: Container c exits with code 2.", address, " free", "server ends in 36"] {
+    for part in
+        ["leader", "2 of 3 well", "pod/broken: Container c exits with code 2.", address, " free", "server ends in 36"]
+    {
         assert!(status.contains(part), "{part}: {status}");
     }
 

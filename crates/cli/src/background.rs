@@ -49,7 +49,9 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
         }
         match ended {
             Some(status) if status.success() => return Ok(()),
-            Some(status) => bail!(failure.unwrap_or_else(|| format!("the process ended with {status}; see {}", path.display()))),
+            Some(status) => {
+                bail!(failure.unwrap_or_else(|| format!("the process ended with {status}; see {}", path.display())))
+            }
             None => {}
         }
         if tokio::time::timeout(INTERVAL, stop.as_mut()).await.is_ok() {

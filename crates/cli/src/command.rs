@@ -31,16 +31,18 @@ mod why;
 pub(crate) async fn run(args: Args) -> Result<()> {
     match args.command {
         Command::Up(up) => {
-            let owner = if up.memory { Some(format!("/memory/{:?}", up.listen).into()) } else { up.which.data_dir.clone() };
+            let owner =
+                if up.memory { Some(format!("/memory/{:?}", up.listen).into()) } else { up.which.data_dir.clone() };
             member(up.background, owner, Stdio::null(), Box::pin(up::run(up))).await
-        },
+        }
         Command::Down(down) => down::run(down).await,
         Command::Dashboard(dashboard) => dashboard::run(dashboard).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
-            let input = if join.token_file.as_deref() == Some(Path::new("-")) { Stdio::inherit() } else { Stdio::null() };
+            let input =
+                if join.token_file.as_deref() == Some(Path::new("-")) { Stdio::inherit() } else { Stdio::null() };
             member(join.background, join.which.data_dir.clone(), input, Box::pin(join::run(join))).await
-        },
+        }
         Command::Keys(keys) => keys::run(keys.command),
         Command::Kubeconfig(kubeconfig) => kubeconfig::run(kubeconfig).await,
         Command::Logs(logs) => logs::run(logs).await,
@@ -63,7 +65,12 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 }
 
 /// Runs a member in this process, or has a process in the background run it. `owner` is `None` for the usual data directory.
-async fn member(how: Background, owner: Option<PathBuf>, input: Stdio, member: impl Future<Output = Result<()>>) -> Result<()> {
+async fn member(
+    how: Background,
+    owner: Option<PathBuf>,
+    input: Stdio,
+    member: impl Future<Output = Result<()>>,
+) -> Result<()> {
     match how {
         Background { detach: false, .. } => member.await,
         Background { unattended: true, .. } => background::run(member).await,

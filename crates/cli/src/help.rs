@@ -55,7 +55,8 @@ pub(crate) fn command() -> Command {
     let literal = *Styles::styled().get_literal();
     for (title, names) in GROUPS {
         let place = |command: &Command| names.iter().position(|name| *name == command.get_name());
-        let mut group: Vec<&Command> = rest.extract_if(.., |command| names.is_empty() || place(command).is_some()).collect();
+        let mut group: Vec<&Command> =
+            rest.extract_if(.., |command| names.is_empty() || place(command).is_some()).collect();
         group.sort_by_key(|command| place(command));
         groups.push_str(&heading(title));
         for command in group {
@@ -64,7 +65,8 @@ pub(crate) fn command() -> Command {
         }
         groups.push('\n');
     }
-    let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{}{{options}}{{after-help}}", heading("Options"));
+    let template =
+        format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{}{{options}}{{after-help}}", heading("Options"));
     command.help_template(template).after_help(examples(&EXAMPLES[..MAIN_EXAMPLES]))
 }
 
@@ -75,7 +77,8 @@ fn heading(title: &str) -> String {
 
 fn examples(examples: &[(&str, &str)]) -> String {
     let width = examples.iter().map(|(line, _)| line.len()).max().unwrap_or(0);
-    let lines: Vec<String> = examples.iter().map(|(line, purpose)| format!("  coracle {line:width$}  # {purpose}")).collect();
+    let lines: Vec<String> =
+        examples.iter().map(|(line, purpose)| format!("  coracle {line:width$}  # {purpose}")).collect();
     heading("Examples") + &lines.join("\n")
 }
 
@@ -94,7 +97,11 @@ mod tests {
     fn the_help_lists_every_visible_command_once() {
         let help = command().render_help().to_string();
         for one in command().get_subcommands() {
-            assert_eq!(help.matches(&format!("\n  {} ", one.get_name())).count(), usize::from(!one.is_hide_set()), "{help}");
+            assert_eq!(
+                help.matches(&format!("\n  {} ", one.get_name())).count(),
+                usize::from(!one.is_hide_set()),
+                "{help}"
+            );
         }
     }
 }

@@ -115,7 +115,8 @@ async fn state(connection: &Connection, object: &Value) -> Result<State> {
         let mut why = waiting(&pods);
         if why.is_empty() && pods.iter().any(|pod| pod["metadata"]["deletionTimestamp"].is_string()) {
             // No container waits, so the rollout may wait for an old pod.
-            let [kind, namespace] = [&now["kind"], &now["metadata"]["namespace"]].map(|text| text.as_str().unwrap_or_default());
+            let [kind, namespace] =
+                [&now["kind"], &now["metadata"]["namespace"]].map(|text| text.as_str().unwrap_or_default());
             why = connection.why(kind, namespace, name).await.map(|found| found.cause).unwrap_or_default();
         }
         if !why.is_empty() {

@@ -99,7 +99,10 @@ pub(crate) fn error(line: &str) {
 /// Whether spinners and colours may be used: on a terminal, unless NO_COLOR is set.
 pub(crate) fn is_lively() -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    std::io::stdout().is_terminal() && std::io::stderr().is_terminal() && !no_color && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
+    std::io::stdout().is_terminal()
+        && std::io::stderr().is_terminal()
+        && !no_color
+        && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
 /// Asks a question that is answered with yes or no; without a terminal the answer is no.

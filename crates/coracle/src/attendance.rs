@@ -39,7 +39,9 @@ impl Process {
     /// The members that are not removed.
     pub(crate) fn member_records(&self) -> Vec<MemberRecord> {
         let mut records = MemberRecord::all(&self.view());
-        if records.is_empty() && let Some(network) = self.peers.network() {
+        if records.is_empty()
+            && let Some(network) = self.peers.network()
+        {
             // After a start the view is empty until a leader is there, and the list is wanted most while none is.
             records = network.roster.records();
         }
@@ -49,7 +51,8 @@ impl Process {
 
     /// The label of the role of this member's node.
     pub(crate) fn node_role(&self) -> &'static str {
-        let is_worker = self.member_records().iter().any(|record| record.id == self.origin.id && record.wants == Wants::Worker);
+        let is_worker =
+            self.member_records().iter().any(|record| record.id == self.origin.id && record.wants == Wants::Worker);
         if is_worker { WORKER_ROLE } else { CONTROL_PLANE_ROLE }
     }
 
@@ -59,7 +62,8 @@ impl Process {
         let mut records = self.member_records();
         if records.is_empty() {
             // A cluster that cannot grow keeps no list.
-            let addresses = Some(self.options.advertise.clone()).filter(|address| !address.is_empty()).into_iter().collect();
+            let addresses =
+                Some(self.options.advertise.clone()).filter(|address| !address.is_empty()).into_iter().collect();
             records.push(MemberRecord { name: self.data_plane.node.clone(), addresses, ..MemberRecord::voter(own) });
         }
         let member = |MemberRecord { id, name, addresses, .. }| {
@@ -94,10 +98,20 @@ impl Process {
     pub(crate) fn machine_facts(&self) -> Machine {
         let Origin { started, data_dir, certificate, .. } = &self.origin;
         let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
-        let ends = [("authority", self.access.authority.expires()), ("server", certificate.get().and_then(|own| own.expires()))];
-        let certificates = ends.into_iter().filter_map(|(name, end)| Some(Certificate { name: name.into(), expires: end?.rfc3339() }));
+        let ends = [
+            ("authority", self.access.authority.expires()),
+            ("server", certificate.get().and_then(|own| own.expires())),
+        ];
+        let certificates =
+            ends.into_iter().filter_map(|(name, end)| Some(Certificate { name: name.into(), expires: end?.rfc3339() }));
         let data_dir = data_dir.as_ref().map(|directory| directory.display().to_string());
-        Machine { started: started.rfc3339(), data_dir, disk_free_bytes, disk_bytes, certificates: certificates.collect() }
+        Machine {
+            started: started.rfc3339(),
+            data_dir,
+            disk_free_bytes,
+            disk_bytes,
+            certificates: certificates.collect(),
+        }
     }
 }
 

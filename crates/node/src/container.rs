@@ -276,7 +276,9 @@ impl Container {
             _ => None,
         };
         let stop = self.stop.as_ref().and_then(|stop| match stop.step {
-            StopStep::Hook { until, .. } | StopStep::Asked { warn: until } => Some(until.map_or(stop.deadline, |until| until.min(stop.deadline))),
+            StopStep::Hook { until, .. } | StopStep::Asked { warn: until } => {
+                Some(until.map_or(stop.deadline, |until| until.min(stop.deadline)))
+            }
             StopStep::Killed => None,
         });
         let hook = self.post_start.and_then(|hook| hook.until);

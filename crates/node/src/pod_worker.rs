@@ -31,8 +31,8 @@ use crate::{ContainerCheckpoint, EventType, PodCheckpoint, storage, volume};
 use report::Report;
 use resize::Resize;
 use restart_all::RestartAll;
-use setup::{Sandbox, VolumeState};
 pub(crate) use setup::host_ports;
+use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 
 /// The least time that a sidecar has to exit after the other containers have used up the grace period.

@@ -48,7 +48,8 @@ pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: &Value) -> bool {
 /// The first container that fails, or else the first one that is on its way.
 pub(crate) fn worst(sight: &Sight<'_>, pod: &Value, events: &[Value]) -> Option<Finding> {
     let is_done = |status: &Value| status["state"]["terminated"]["exitCode"] == 0;
-    let troubled = statuses(pod).filter(|status| (status["ready"] != true && !is_done(status)) || is_between_crashes(sight, status));
+    let troubled = statuses(pod)
+        .filter(|status| (status["ready"] != true && !is_done(status)) || is_between_crashes(sight, status));
     let findings = troubled.take(EXAMINED_MAX).filter_map(|status| {
         let spec = specs(pod).find(|spec| spec["name"] == status["name"])?;
         Some(Container { sight, pod, spec, status, events, name: word(text(&spec["name"])) }.find())
@@ -88,7 +89,9 @@ impl Container<'_> {
         let (name, said) = (self.name, message(waiting));
         match text(&waiting["reason"]) {
             "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => self.without_image(said),
-            "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" | "PostStartHookError" => self.cannot_start(said),
+            "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" | "PostStartHookError" => {
+                self.cannot_start(said)
+            }
             "ContainerCreating" | "PodInitializing" if waiting["message"].is_string() => {
                 Finding::waiting(format!("Container {name} is starting: {said}."))
             }
@@ -97,7 +100,9 @@ impl Container<'_> {
                 let steps = ["FailedMount", "FailedCreatePodSandBox", "Pulling", "Pulled", "Started"];
                 match self.events.iter().find(|event| steps.contains(&text(&event["reason"]))) {
                     Some(event) if event["type"] == "Warning" => self.cannot_start(message(event)),
-                    Some(event) if event["reason"] == "Pulling" => Finding::waiting(format!("Container {name} is starting: {}.", message(event))),
+                    Some(event) if event["reason"] == "Pulling" => {
+                        Finding::waiting(format!("Container {name} is starting: {}.", message(event)))
+                    }
                     _ => Finding::waiting(format!("Container {name} is starting.")),
                 }
             }
@@ -117,7 +122,10 @@ impl Container<'_> {
         } else if says(&["invalid reference"]) {
             ("has an invalid name", "Correct the image's name.")
         } else if says(&["not WebAssembly"]) {
-            ("is not WebAssembly, and the node cannot run it", "Start Docker Engine on the node, or use a WebAssembly image.")
+            (
+                "is not WebAssembly, and the node cannot run it",
+                "Start Docker Engine on the node, or use a WebAssembly image.",
+            )
         } else if says(&["denied", "unauthorized"]) {
             ("does not exist or needs a login", "Check the image's name, and the pod's imagePullSecrets.")
         } else if says(&["not found", "manifest unknown"]) {
@@ -136,21 +144,29 @@ impl Container<'_> {
         let (name, scope) = (self.name, scope(self.pod));
         for (kind, create) in [("Secret", "secret generic"), ("ConfigMap", "configmap")] {
             let lower = kind.to_lowercase();
-            let missing = said.split_once(&format!("{lower} \"")).and_then(|(_, rest)| rest.strip_suffix("\" not found"));
+            let missing =
+                said.split_once(&format!("{lower} \"")).and_then(|(_, rest)| rest.strip_suffix("\" not found"));
             if let Some(missing) = missing {
-                return Finding::failing(format!("Container {name} needs the {kind} {missing}, which does not exist.")).run(
-                    format!("Correct the name, or create the {kind}: the pod then starts by itself."),
-                    format!("kubectl create {create} {}{scope} --from-literal=KEY=VALUE", word(missing)),
-                );
+                return Finding::failing(format!("Container {name} needs the {kind} {missing}, which does not exist."))
+                    .run(
+                        format!("Correct the name, or create the {kind}: the pod then starts by itself."),
+                        format!("kubectl create {create} {}{scope} --from-literal=KEY=VALUE", word(missing)),
+                    );
             }
             let key = said.strip_prefix("couldn't find key ").and_then(|rest| rest.split_once(&format!(" in {kind} ")));
             if let Some((key, path)) = key {
                 let source = path.rsplit('/').next().unwrap_or(path);
-                return Finding::failing(format!("Container {name} needs the key {key}, which the {kind} {source} does not have."))
-                    .run("Add the key, or name an existing one.", format!("kubectl describe {lower} {}{scope}", word(source)));
+                return Finding::failing(format!(
+                    "Container {name} needs the key {key}, which the {kind} {source} does not have."
+                ))
+                .run(
+                    "Add the key, or name an existing one.",
+                    format!("kubectl describe {lower} {}{scope}", word(source)),
+                );
             }
         }
-        Finding::failing(format!("Container {name} cannot start: {said}.")).advise("Correct the part of the pod that this message names.")
+        Finding::failing(format!("Container {name} cannot start: {said}."))
+            .advise("Correct the part of the pod that this message names.")
     }
 
     fn running(&self) -> Finding {
@@ -165,7 +181,8 @@ impl Container<'_> {
     }
 
     fn probe_failure(&self, kind: &str) -> Option<String> {
-        let mut failures = events_of(self.status, self.events).filter(|event| event["reason"] == "Unhealthy").map(message);
+        let mut failures =
+            events_of(self.status, self.events).filter(|event| event["reason"] == "Unhealthy").map(message);
         failures.find(|said| said.to_lowercase().contains(&format!("{kind} probe"))).map(|said| format!("{said}."))
     }
 
@@ -207,17 +224,24 @@ impl Container<'_> {
         if message(kill).contains("PostStartHook") {
             return Some(self.cannot_start("its postStart hook fails"));
         }
-        let kind = ["liveness", "startup"].into_iter().find(|kind| message(kill).contains(&format!("failed {kind} probe")))?;
-        let finding = Finding::failing(format!("Container {} fails its {}, so the node kills it.", self.name, self.probe(kind)))
-            .advise("Check the probe's port and path. A slow program needs a startupProbe with a higher failureThreshold.");
+        let kind =
+            ["liveness", "startup"].into_iter().find(|kind| message(kill).contains(&format!("failed {kind} probe")))?;
+        let finding = Finding::failing(format!(
+            "Container {} fails its {}, so the node kills it.",
+            self.name,
+            self.probe(kind)
+        ))
+        .advise("Check the probe's port and path. A slow program needs a startupProbe with a higher failureThreshold.");
         Some(self.probe_failure(kind).into_iter().fold(finding, Finding::detail))
     }
 
     fn exited(&self, end: &Value) -> Finding {
         let (container, code) = (self.name, number(&end["exitCode"]));
         if code == 0 {
-            return Finding::failing(format!("Container {container} ends successfully, and its restart policy starts it again each time."))
-                .advise("Keep a server in the foreground. Run a program that ends as a Job.");
+            return Finding::failing(format!(
+                "Container {container} ends successfully, and its restart policy starts it again each time."
+            ))
+            .advise("Keep a server in the foreground. Run a program that ends as a Job.");
         }
         let is_last = |log: &&Log| log.pod == name(self.pod) && log.container == container && log.parameter == "1";
         let log = self.sight.logs.iter().find(is_last);
@@ -225,7 +249,9 @@ impl Container<'_> {
         let finding = match (log.and_then(|log| telling_line(&log.lines)), end["message"].as_str()) {
             (Some(line), said) => {
                 let finding = Finding::failing(format!("Container {exits} after it prints: {line}"));
-                said.map(|said| format!("Its termination message is: {said}")).into_iter().fold(finding, Finding::detail)
+                said.map(|said| format!("Its termination message is: {said}"))
+                    .into_iter()
+                    .fold(finding, Finding::detail)
             }
             (None, Some(_)) => Finding::failing(format!("Container {exits}: {}.", message(end))),
             (None, None) if log.is_some() => {
@@ -234,7 +260,8 @@ impl Container<'_> {
             }
             (None, None) => Finding::failing(format!("Container {exits}.")),
         };
-        let command = format!("coracle logs {}{} -c {container} --instance first", word(name(self.pod)), scope(self.pod));
+        let command =
+            format!("coracle logs {}{} -c {container} --instance first", word(name(self.pod)), scope(self.pod));
         finding.run("Read the whole log of the first failure.", command)
     }
 
@@ -249,8 +276,14 @@ impl Container<'_> {
             parameter: parameter.into(),
             lines: Vec::new(),
         };
-        let kept = (1..=ended.min(ENDED_KEPT)).rev().map(|back| log(&back.to_string(), &format!("run {}", ended - back + 1)));
-        (ended > 0).then(|| log("first", "first failure")).into_iter().chain(kept).chain(runs.then(|| log("", "running now"))).collect()
+        let kept =
+            (1..=ended.min(ENDED_KEPT)).rev().map(|back| log(&back.to_string(), &format!("run {}", ended - back + 1)));
+        (ended > 0)
+            .then(|| log("first", "first failure"))
+            .into_iter()
+            .chain(kept)
+            .chain(runs.then(|| log("", "running now")))
+            .collect()
     }
 }
 
@@ -259,7 +292,8 @@ fn telling_line(lines: &[String]) -> Option<&str> {
     let newest = || lines.iter().rev().filter(|line| !line.trim().is_empty() && !line.starts_with("note: "));
     let names_an_error = |line: &&String| {
         let lower = line.to_lowercase();
-        !line.starts_with([' ', '\t']) && ["error", "fatal", "exception", "panic:", "failed"].iter().any(|sign| lower.contains(sign))
+        !line.starts_with([' ', '\t'])
+            && ["error", "fatal", "exception", "panic:", "failed"].iter().any(|sign| lower.contains(sign))
     };
     newest().find(names_an_error).or_else(|| newest().next()).map(|line| line.trim())
 }

@@ -10,8 +10,17 @@ use crate::{Sight, claim, history, node, pod, service, workload};
 
 /// The kinds that have an explanation.
 pub const KINDS: [&str; 11] = [
-    "Pod", "Deployment", "ReplicaSet", "ReplicationController", "StatefulSet", "DaemonSet", "Job", "CronJob", "Service",
-    "PersistentVolumeClaim", "Node",
+    "Pod",
+    "Deployment",
+    "ReplicaSet",
+    "ReplicationController",
+    "StatefulSet",
+    "DaemonSet",
+    "Job",
+    "CronJob",
+    "Service",
+    "PersistentVolumeClaim",
+    "Node",
 ];
 /// A reader follows one or two pieces of advice, not a list.
 const ADVICE_MAX: usize = 2;
@@ -131,7 +140,20 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
     let timeline = history::timeline(sight, &involved);
     let namespace = (!key.namespace.is_empty()).then(|| key.namespace.to_string());
     let (now, unread) = (sight.now.rfc3339(), sight.unread());
-    Ok(Explanation { subject, namespace, now, verdict, cause, details, advice, changes, timeline, logs, wanted, unread })
+    Ok(Explanation {
+        subject,
+        namespace,
+        now,
+        verdict,
+        cause,
+        details,
+        advice,
+        changes,
+        timeline,
+        logs,
+        wanted,
+        unread,
+    })
 }
 
 pub(crate) fn find(sight: &Sight<'_>, object: &Value) -> Finding {

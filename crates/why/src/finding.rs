@@ -60,7 +60,10 @@ impl Finding {
         let finalizers: Vec<&str> = items(&object["metadata"]["finalizers"]).map(text).collect();
         (is_deleted(object) && !finalizers.is_empty()).then(|| {
             Self::waiting(format!("The deletion waits for the finalizers {}.", finalizers.join(", ")))
-                .run("Remove a finalizer only if its controller is gone for good.", format!("kubectl edit {}", target(object)))
+                .run(
+                    "Remove a finalizer only if its controller is gone for good.",
+                    format!("kubectl edit {}", target(object)),
+                )
                 .weighs(Weight::Leaving)
         })
     }

@@ -5,7 +5,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_api::resources::{CONFIG_MAPS, CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, NODES, REPLICA_SETS, SECRETS, STATEFUL_SETS};
+use coracle_api::resources::{
+    CONFIG_MAPS, CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, NODES, REPLICA_SETS, SECRETS, STATEFUL_SETS,
+};
 use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
@@ -33,7 +35,8 @@ fn first_seen(event: &Value) -> Option<Timestamp> {
 pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
     let mut moments = Vec::new();
     for object in objects {
-        let mut add = |at: Option<Timestamp>, text: &str, warning| moments.extend(at.map(|at| moment(at, object, text, warning)));
+        let mut add =
+            |at: Option<Timestamp>, text: &str, warning| moments.extend(at.map(|at| moment(at, object, text, warning)));
         add(time(&object["metadata"]["creationTimestamp"]), "created", false);
         let mut events = sight.events(object);
         // The name of an Event ends in the nanoseconds of its first occurrence.
@@ -41,17 +44,30 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
         for event in &events {
             let count = number(&event["count"]);
             let repeats = if count > 1 { format!(" (x{count})") } else { String::new() };
-            add(first_seen(event), &format!("{}{repeats}: {}", text(&event["reason"]), message(event)), event["type"] == "Warning");
+            add(
+                first_seen(event),
+                &format!("{}{repeats}: {}", text(&event["reason"]), message(event)),
+                event["type"] == "Warning",
+            );
         }
         for status in container::statuses(object).take(EXAMINED_MAX) {
             for end in [&status["lastState"]["terminated"], &status["state"]["terminated"]] {
-                let said = format!("container {} ended with code {} ({})", text(&status["name"]), end["exitCode"], text(&end["reason"]));
+                let said = format!(
+                    "container {} ended with code {} ({})",
+                    text(&status["name"]),
+                    end["exitCode"],
+                    text(&end["reason"])
+                );
                 add(time(&end["finishedAt"]), &said, end["exitCode"] != 0);
             }
         }
         for kind in ["Ready", "Available", "Complete"] {
             let found = condition(object, kind);
-            add(time(&found["lastTransitionTime"]), &format!("{kind} became {}", text(&found["status"])), found["status"] != "True");
+            add(
+                time(&found["lastTransitionTime"]),
+                &format!("{kind} became {}", text(&found["status"])),
+                found["status"] != "True",
+            );
         }
     }
     moments.sort_by(|one, other| one.time.cmp(&other.time));
@@ -81,11 +97,20 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: &Value) -> Changes {
     // Returns whether the change is suspect.
     let mut add = |at: Option<Timestamp>, object: &Value, change: &str| {
         let Some(at) = at.filter(|at| *at + SUSPECT_FOR >= began) else { return false };
-        let (gap, side) = if at <= began { (began.saturating_since(at), "before") } else { (at.saturating_since(began), "after") };
-        changes.moments.push(moment(at, object, &format!("{change}, {} {side} the first failure", human_duration(gap)), false));
+        let (gap, side) =
+            if at <= began { (began.saturating_since(at), "before") } else { (at.saturating_since(began), "after") };
+        changes.moments.push(moment(
+            at,
+            object,
+            &format!("{change}, {} {side} the first failure", human_duration(gap)),
+            false,
+        ));
         at <= began
     };
-    for (resource, fields) in [(CONFIG_MAPS, ["configMap", "configMapRef", "configMapKeyRef"]), (SECRETS, ["secret", "secretRef", "secretKeyRef"])] {
+    for (resource, fields) in [
+        (CONFIG_MAPS, ["configMap", "configMapRef", "configMapKeyRef"]),
+        (SECRETS, ["secret", "secretRef", "secretKeyRef"]),
+    ] {
         for source in references(pod, fields).into_iter().take(EXAMINED_MAX) {
             let Ok(Some(source)) = sight.object(resource.clone(), namespace(pod), source) else { continue };
             let writes = items(&source["metadata"]["managedFields"]);
@@ -148,7 +173,8 @@ fn revisions(sight: &Sight<'_>, pod: &Value) -> Option<(Value, Value, Value)> {
         (owner, CONTROLLER_REVISIONS, "controller-revision-hash")
     };
     let hash = pod["metadata"]["labels"][label].as_str()?;
-    let mut all: Vec<Value> = sight.owned(resource, &workload).iter().rev().take(EXAMINED_MAX).map(|one| whole(one)).collect();
+    let mut all: Vec<Value> =
+        sight.owned(resource, &workload).iter().rev().take(EXAMINED_MAX).map(|one| whole(one)).collect();
     all.sort_by_key(revision);
     all.truncate(all.iter().position(|one| name(one).ends_with(hash))? + 1);
     let own = all.pop()?;
@@ -173,8 +199,12 @@ fn difference(before: &Value, after: &Value) -> Option<String> {
     };
     let mut pairs = container::specs(before).zip(container::specs(after));
     match pairs.find(|(old, new)| old["name"] == new["name"] && old != new) {
-        Some((old, new)) if old["image"] != new["image"] => Some(format!("changed the image from {} to {}", text(&old["image"]), text(&new["image"]))),
+        Some((old, new)) if old["image"] != new["image"] => {
+            Some(format!("changed the image from {} to {}", text(&old["image"]), text(&new["image"])))
+        }
         Some((old, new)) => Some(format!("changed {} of container {}", fields(old, new), text(&new["name"]))),
-        None => (before["spec"] != after["spec"]).then(|| format!("changed {}", fields(&before["spec"], &after["spec"]))),
+        None => {
+            (before["spec"] != after["spec"]).then(|| format!("changed {}", fields(&before["spec"], &after["spec"])))
+        }
     }
 }

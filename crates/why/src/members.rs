@@ -55,7 +55,8 @@ impl Members {
     pub fn new(own: u64, mut items: Vec<Member>) -> Self {
         let voters = items.iter().filter(|member| member.votes).count();
         let is_there = |member: &&Member| member.role != Role::Away;
-        let voting: Vec<&str> = items.iter().filter(is_there).filter(|member| member.votes).map(|member| &*member.name).collect();
+        let voting: Vec<&str> =
+            items.iter().filter(is_there).filter(|member| member.votes).map(|member| &*member.name).collect();
         let needed = voters / 2 + 1;
         let spare = voting.len().checked_sub(needed);
         let summary = match spare {
@@ -108,7 +109,13 @@ mod tests {
 
     fn members(voters: u64, roles: &[Role]) -> Members {
         let member = |((id, name), role): ((u64, &str), &Role)| Member {
-            id, name: name.into(), role: *role, votes: id <= voters, address: None, version: None, away_since: None,
+            id,
+            name: name.into(),
+            role: *role,
+            votes: id <= voters,
+            address: None,
+            version: None,
+            away_since: None,
         };
         Members::new(1, (1..).zip(["desk", "laptop", "kitchen"]).zip(roles).map(member).collect())
     }
@@ -123,7 +130,10 @@ mod tests {
         );
         assert_eq!(news([Leader, Follower, Away]), "Member desk leads now.");
         assert_eq!(news([Leader, Follower, Away]), "");
-        assert_eq!(news([Leader, Away, Away]), "Member laptop is lost. This machine is alone: pods run on, but changes need 1 more voter.");
+        assert_eq!(
+            news([Leader, Away, Away]),
+            "Member laptop is lost. This machine is alone: pods run on, but changes need 1 more voter."
+        );
         assert_eq!(
             news([Leader, Follower, Follower]),
             "Member laptop is back. Member kitchen is back. The cluster survives the loss of 1 voter. Member desk leads now."

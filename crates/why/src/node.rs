@@ -17,7 +17,10 @@ pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: &Value) -> Option<Find
     let (finding, since) = if let Some(member) = sight.away(name) {
         let finding = Finding::failing(format!("Node {name} is lost: its member does not answer."))
             .run(format!("Check the power and network of {name}, and start the member there."), "coracle up")
-            .run("If the machine is gone for good, remove the member.", format!("coracle members remove {}", member.id));
+            .run(
+                "If the machine is gone for good, remove the member.",
+                format!("coracle members remove {}", member.id),
+            );
         (finding, member.away_since.as_deref().or(transition))
     } else if ready["status"] == "Unknown" {
         let finding = Finding::failing(format!("Node {name} is lost: it sends no heartbeats."));

@@ -134,7 +134,12 @@ fn node_ports(service: &Object) -> Vec<NodePort> {
     let (key, service) = (service.key(), service.fields(Fields::Only(&[("spec", Fields::All)])));
     let ports = items(&service["spec"]["ports"]).filter_map(|port| {
         let (namespace, name) = (key.namespace.to_string(), key.name.to_string());
-        Some(NodePort { namespace, name, protocol: text(&port["protocol"]).into(), port: port["nodePort"].as_u64()?.try_into().ok()? })
+        Some(NodePort {
+            namespace,
+            name,
+            protocol: text(&port["protocol"]).into(),
+            port: port["nodePort"].as_u64()?.try_into().ok()?,
+        })
     });
     ports.collect()
 }

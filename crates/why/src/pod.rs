@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use crate::finding::{Finding, Weight};
 use crate::sight::whole;
-use crate::value::{condition, counted, is_deleted, items, message, name, namespace, number, pairs, scope, target, text, word};
+use crate::value::{
+    condition, counted, is_deleted, items, message, name, namespace, number, pairs, scope, target, text, word,
+};
 use crate::{Sight, Verdict, claim, container, node};
 
 /// How many pods in trouble are examined for one workload or Service, among the deleted ones and among the others.
@@ -53,10 +55,14 @@ pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
         return Finding::healthy("The pod has completed.");
     }
     if has_ended && let Some(reason) = status["reason"].as_str() {
-        return Finding::failing(format!("The node ended the pod ({reason}): {}.", message(status)))
-            .run("Remove the cause, then delete the pod: it never starts again.", format!("kubectl delete {}", target(pod)));
+        return Finding::failing(format!("The node ended the pod ({reason}): {}.", message(status))).run(
+            "Remove the cause, then delete the pod: it never starts again.",
+            format!("kubectl delete {}", target(pod)),
+        );
     }
-    if status["phase"] == "Pending" && let Some(finding) = without_claim(sight, pod) {
+    if status["phase"] == "Pending"
+        && let Some(finding) = without_claim(sight, pod)
+    {
         return finding;
     }
     if node.is_empty() {
@@ -68,7 +74,9 @@ pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
     let ready = condition(pod, "Ready");
     if ready["status"] == "True" {
         let finding = Finding::healthy(format!("The pod is ready on node {node}."));
-        let Some(restarted) = container::statuses(pod).find(|status| number(&status["restartCount"]) > 0) else { return finding };
+        let Some(restarted) = container::statuses(pod).find(|status| number(&status["restartCount"]) > 0) else {
+            return finding;
+        };
         let times = counted(number(&restarted["restartCount"]), "time");
         return finding.detail(format!("Container {} has restarted {times}.", text(&restarted["name"])));
     }
@@ -97,20 +105,27 @@ fn without_node(sight: &Sight<'_>, name: &str) -> Option<Finding> {
 
 fn deletion(pod: &Value, events: &[Value]) -> Finding {
     let mut running = container::statuses(pod).filter(|status| status["state"]["running"].is_object()).peekable();
-    if running.peek().is_none() && let Some(finding) = Finding::of_finalizers(pod) {
+    if running.peek().is_none()
+        && let Some(finding) = Finding::of_finalizers(pod)
+    {
         return finding;
     }
     let grace = number(&pod["metadata"]["deletionGracePeriodSeconds"]);
     let lingers = |status: &&Value| container::events_of(status, events).any(|event| event["reason"] == "StillRunning");
     let Some(status) = running.find(lingers) else {
-        return Finding::waiting(format!("The pod is stopping, with a grace period of {grace}s.")).weighs(Weight::Leaving);
+        return Finding::waiting(format!("The pod is stopping, with a grace period of {grace}s."))
+            .weighs(Weight::Leaving);
     };
     let name = text(&status["name"]);
-    Finding::waiting(format!("Container {name} still runs after SIGTERM, so the node waits out its grace period of {grace}s."))
-        .detail("The first process of a container ignores SIGTERM unless it has a handler, and a shell does not pass it on.")
-        .advise("Make the program end on SIGTERM, or lower terminationGracePeriodSeconds.")
-        .run("Kill this pod now.", format!("kubectl delete {} --now", target(pod)))
-        .weighs(Weight::Lingering)
+    Finding::waiting(format!(
+        "Container {name} still runs after SIGTERM, so the node waits out its grace period of {grace}s."
+    ))
+    .detail(
+        "The first process of a container ignores SIGTERM unless it has a handler, and a shell does not pass it on.",
+    )
+    .advise("Make the program end on SIGTERM, or lower terminationGracePeriodSeconds.")
+    .run("Kill this pod now.", format!("kubectl delete {} --now", target(pod)))
+    .weighs(Weight::Lingering)
 }
 
 /// The names of the claims that a pod mounts.
@@ -137,8 +152,16 @@ const REFUSALS: [(&str, &str, &str); 8] = [
     ("topology spread", "No node meets the pod's topology spread constraints", "Relax the constraints, or add a node."),
     ("Too many pods", "Every suitable node runs its maximum of pods", "Raise --max-pods, or add a node."),
     ("free ports", "The pod's hostPort is taken on every suitable node", "Use a Service, or another hostPort."),
-    ("node affinity/selector", "No available node has the labels that the pod selects", "Label a node, or correct nodeSelector and node affinity."),
-    ("untolerated taint", "Every available node has a taint that the pod does not tolerate", "Add a toleration, or remove the taint."),
+    (
+        "node affinity/selector",
+        "No available node has the labels that the pod selects",
+        "Label a node, or correct nodeSelector and node affinity.",
+    ),
+    (
+        "untolerated taint",
+        "Every available node has a taint that the pod does not tolerate",
+        "Add a toleration, or remove the taint.",
+    ),
     ("were unschedulable", "Every node is cordoned", "Open a node with `kubectl uncordon`."),
     ("no nodes available", "The cluster has no node", "Start a member without `--nodes 0`."),
 ];
@@ -156,12 +179,16 @@ fn unscheduled(pod: &Value) -> Finding {
         let resource = word(rest.split([',', ' ']).next().unwrap_or_default().trim_end_matches('.'));
         let containers = items(&spec["containers"]);
         let asked: Vec<&str> = containers.filter_map(|one| one["resources"]["requests"][resource].as_str()).collect();
-        let asked = if asked.is_empty() { String::new() } else { format!(", whose containers request {}", asked.join(" + ")) };
-        Finding::failing(format!("No node has enough free {resource} for the pod{asked}."))
-            .run("Lower the request, stop other pods, or add a node. A limit alone counts as a request.", "kubectl describe nodes")
+        let asked =
+            if asked.is_empty() { String::new() } else { format!(", whose containers request {}", asked.join(" + ")) };
+        Finding::failing(format!("No node has enough free {resource} for the pod{asked}.")).run(
+            "Lower the request, stop other pods, or add a node. A limit alone counts as a request.",
+            "kubectl describe nodes",
+        )
     } else if let Some((part, cause, remedy)) = REFUSALS.iter().find(|(part, ..)| said.contains(part)) {
         let selector = pairs(&spec["nodeSelector"]);
-        let selector = if part.ends_with("selector") && !selector.is_empty() { format!(" ({selector})") } else { String::new() };
+        let selector =
+            if part.ends_with("selector") && !selector.is_empty() { format!(" ({selector})") } else { String::new() };
         Finding::failing(format!("{cause}{selector}.")).run(remedy, "kubectl describe nodes")
     } else {
         return Finding::failing(format!("The scheduler cannot place the pod: {said}."));

@@ -31,9 +31,17 @@ pub(crate) fn find(sight: &Sight<'_>, service: &Value) -> Finding {
     let worst = pod::worst(sight, &pods);
     if ready.is_empty() {
         return match worst {
-            Some(finding) => finding.detail(format!("The Service selects {}, and none is well.", counted(pods.len(), "pod"))),
-            None => Finding::failing(format!("No pod has the labels {} that the Service selects.", pairs(&spec["selector"])))
-                .run("Compare the selector with the labels of the pods.", format!("kubectl get pods{} --show-labels", scope(service))),
+            Some(finding) => {
+                finding.detail(format!("The Service selects {}, and none is well.", counted(pods.len(), "pod")))
+            }
+            None => Finding::failing(format!(
+                "No pod has the labels {} that the Service selects.",
+                pairs(&spec["selector"])
+            ))
+            .run(
+                "Compare the selector with the labels of the pods.",
+                format!("kubectl get pods{} --show-labels", scope(service)),
+            ),
         };
     }
     let sample: Vec<Value> = ready.iter().take(SAMPLE_MAX).map(|pod| whole(pod)).collect();
@@ -55,14 +63,21 @@ fn wrong_port(service: &Value, pods: &[Value]) -> Option<Finding> {
     let port = others.into_iter().find(|port| port.is_string() || (fitting.is_empty() && !declared.is_empty()))?;
     let declared = if declared.is_empty() { "no port".into() } else { Vec::from_iter(declared).join(", ") };
     let finding = Finding::failing(format!("The Service sends to port {port}, but its pods declare {declared}."));
-    Some(finding.run("Set targetPort to the port that the program listens on.", format!("kubectl edit {}", target(service))))
+    Some(
+        finding.run(
+            "Set targetPort to the port that the program listens on.",
+            format!("kubectl edit {}", target(service)),
+        ),
+    )
 }
 
 fn without_selector(sight: &Sight<'_>, service: &Value) -> Finding {
     let Ok(mut slices) = sight.list(ENDPOINT_SLICES, namespace(service)) else {
         return Finding::unknown("you may not list the EndpointSlices of the Service");
     };
-    slices.retain(|slice| slice.metadata().labels.get("kubernetes.io/service-name").is_some_and(|of| of == name(service)));
+    slices.retain(|slice| {
+        slice.metadata().labels.get("kubernetes.io/service-name").is_some_and(|of| of == name(service))
+    });
     let is_ready = |endpoint: &&Value| endpoint["conditions"]["ready"] != false;
     match slices.iter().map(|slice| items(&whole(slice)["endpoints"]).filter(is_ready).count()).sum::<usize>() {
         0 => Finding::failing("The Service has no selector and no ready endpoint.")

@@ -41,7 +41,13 @@ pub(crate) struct Forbidden;
 
 impl<'a> Sight<'a> {
     /// `members` is `None` where the caller may not read them. `logs` has the logs that the driver could read as the caller.
-    pub fn new(view: &'a View, now: Timestamp, may: Permission<'a>, members: Option<&'a Members>, logs: &'a [Log]) -> Self {
+    pub fn new(
+        view: &'a View,
+        now: Timestamp,
+        may: Permission<'a>,
+        members: Option<&'a Members>,
+        logs: &'a [Log],
+    ) -> Self {
         Self { view, may, unread: RefCell::default(), now, members, logs }
     }
 
@@ -60,7 +66,12 @@ impl<'a> Sight<'a> {
     }
 
     /// One object, without the values of a Secret or ConfigMap: no explanation needs them.
-    pub(crate) fn object(&self, resource: GroupResource, namespace: &str, name: &str) -> Result<Option<Value>, Forbidden> {
+    pub(crate) fn object(
+        &self,
+        resource: GroupResource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Value>, Forbidden> {
         const FIELDS: Fields = Fields::Except(&[("data", Fields::Nothing), ("binaryData", Fields::Nothing)]);
         if name.is_empty() {
             return Ok(None);

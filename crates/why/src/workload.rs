@@ -13,17 +13,24 @@ use crate::{Sight, pod};
 pub(crate) fn replicated(sight: &Sight<'_>, workload: &Value) -> Finding {
     let (kind, spec, status) = (text(&workload["kind"]), &workload["spec"], &workload["status"]);
     if number(&status["observedGeneration"]) < number(&workload["metadata"]["generation"]) {
-        let waiting = || Finding::waiting(format!("The controller has not acted on the last change of the {kind} yet."));
+        let waiting =
+            || Finding::waiting(format!("The controller has not acted on the last change of the {kind} yet."));
         return refusal(sight, workload).unwrap_or_else(waiting);
     }
     let counts = match kind {
-        "DaemonSet" => ["desiredNumberScheduled", "currentNumberScheduled", "numberAvailable", "updatedNumberScheduled"].map(|field| &status[field]),
-        "Deployment" | "StatefulSet" => [&spec["replicas"], &status["replicas"], &status["availableReplicas"], &status["updatedReplicas"]],
+        "DaemonSet" => {
+            ["desiredNumberScheduled", "currentNumberScheduled", "numberAvailable", "updatedNumberScheduled"]
+                .map(|field| &status[field])
+        }
+        "Deployment" | "StatefulSet" => {
+            [&spec["replicas"], &status["replicas"], &status["availableReplicas"], &status["updatedReplicas"]]
+        }
         _ => [&spec["replicas"], &status["replicas"], &status["availableReplicas"], &status["replicas"]],
     };
     let [wanted, present, available, updated] = counts.map(number);
     let strategy = &spec["updateStrategy"];
-    let held_back = if strategy["type"] == "OnDelete" { wanted } else { number(&strategy["rollingUpdate"]["partition"]) };
+    let held_back =
+        if strategy["type"] == "OnDelete" { wanted } else { number(&strategy["rollingUpdate"]["partition"]) };
     let is_complete = available >= wanted && present == wanted && updated.saturating_add(held_back) >= wanted;
     let tally = format!("The {kind} wants {}: {available} available, {updated} up to date.", counted(wanted, "pod"));
     let mut pods = sight.owned(PODS, workload);
@@ -58,7 +65,11 @@ fn refusal(sight: &Sight<'_>, workload: &Value) -> Option<Finding> {
     let failure = Some(condition(workload, "ReplicaFailure")).filter(|failure| failure["status"] == "True");
     let newest_event = || sight.events(workload).into_iter().next().filter(|event| event["reason"] == "FailedCreate");
     let said = failure.cloned().or_else(newest_event)?;
-    let finding = Finding::failing(format!("The API server refuses the pods of the {}: {}.", text(&workload["kind"]), message(&said)));
+    let finding = Finding::failing(format!(
+        "The API server refuses the pods of the {}: {}.",
+        text(&workload["kind"]),
+        message(&said)
+    ));
     Some(finding.advise("Correct the template, or the object that this message names."))
 }
 
@@ -69,7 +80,8 @@ pub(crate) fn job(sight: &Sight<'_>, job: &Value) -> Finding {
     let (failed, worst) = (condition(job, "Failed"), pod::worst(sight, &sight.owned(PODS, job)));
     if failed["status"] == "True" {
         let end = format!("The Job has failed for good: {}.", message(failed));
-        return match worst.filter(|finding| finding.weight == Weight::Broken && failed["reason"] != "DeadlineExceeded") {
+        return match worst.filter(|finding| finding.weight == Weight::Broken && failed["reason"] != "DeadlineExceeded")
+        {
             Some(finding) => finding.detail(end),
             None => Finding::failing(end).advise("Remove the cause and create the Job anew."),
         };
@@ -90,7 +102,9 @@ pub(crate) fn cron_job(sight: &Sight<'_>, cron_job: &Value) -> Finding {
     let status = &cron_job["status"];
     match (time(&status["lastScheduleTime"]), sight.warning(cron_job)) {
         (None, Some(event)) => Finding::failing(format!("The CronJob starts no Job: {}.", message(&event))),
-        (None, None) => Finding::waiting(format!("The schedule {} has not been due yet.", cron_job["spec"]["schedule"])),
+        (None, None) => {
+            Finding::waiting(format!("The schedule {} has not been due yet.", cron_job["spec"]["schedule"]))
+        }
         (last, _) if time(&status["lastSuccessfulTime"]) >= last => Finding::healthy("The last Job has completed."),
         _ => Finding::unknown("the last Job has not completed, and it is gone or you may not read it"),
     }

@@ -115,8 +115,11 @@ fn variable(text: &str) -> Result<(String, String), &'static str> {
 
 /// An address to listen at. A port alone stays on this machine: opening the cluster to a network takes an explicit address.
 pub(super) fn listen(text: &str) -> Result<SocketAddr, &'static str> {
-    let local = text.strip_prefix("localhost:").unwrap_or(text).parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
-    local.or_else(|_| text.parse()).map_err(|_| "write 6443 or localhost:6443 for this machine alone, 0.0.0.0:6443 for the network, or IP:PORT")
+    let local =
+        text.strip_prefix("localhost:").unwrap_or(text).parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
+    local
+        .or_else(|_| text.parse())
+        .map_err(|_| "write 6443 or localhost:6443 for this machine alone, 0.0.0.0:6443 for the network, or IP:PORT")
 }
 
 #[cfg(test)]

@@ -45,7 +45,10 @@ pub(crate) fn script(shell: Shell) -> Result<()> {
     // The generators would offer hidden commands, too.
     let whole = help::command();
     let visible = whole.get_subcommands().filter(|command| !command.is_hide_set());
-    let mut command = clap::Command::new("coracle").version(env!("CARGO_PKG_VERSION")).args(whole.get_arguments()).subcommands(visible);
+    let mut command = clap::Command::new("coracle")
+        .version(env!("CARGO_PKG_VERSION"))
+        .args(whole.get_arguments())
+        .subcommands(visible);
     let mut generated = |shell: clap_complete::Shell| {
         let mut bytes = Vec::new();
         clap_complete::generate(shell, &mut command, "coracle", &mut bytes);
@@ -91,18 +94,29 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
 
 fn source(before: &[String], typed: &str) -> Option<Source> {
     use MembersCommand::{Promote, Remove, Start, Stop, TransferLeader};
-    let own = |which, list: &'static str, name| Some(Source { which, path: format!("/coracle/v1{list}"), pointers: [list, name], prefix: String::new() });
+    let own = |which, list: &'static str, name| {
+        Some(Source { which, path: format!("/coracle/v1{list}"), pointers: [list, name], prefix: String::new() })
+    };
     match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR])).ok()?.command {
-        Command::Members(Members { command: Some(Remove(one) | Promote(one) | Stop(one) | Start(one) | TransferLeader(one)), .. }) if one.member == CURSOR => {
-            own(one.which, "/members", "/name")
-        }
+        Command::Members(Members {
+            command: Some(Remove(one) | Promote(one) | Stop(one) | Start(one) | TransferLeader(one)),
+            ..
+        }) if one.member == CURSOR => own(one.which, "/members", "/name"),
         Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => own(asked.which, "/members", "/name"),
-        Command::Image(Image { command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which } }) if name == CURSOR => own(which, "/images", "/name"),
-        Command::Token(Token { command: TokenCommand::Revoke { token, which } }) if token == CURSOR => own(which, "/tokens", "/id"),
+        Command::Image(Image { command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which } })
+            if name == CURSOR =>
+        {
+            own(which, "/images", "/name")
+        }
+        Command::Token(Token { command: TokenCommand::Revoke { token, which } }) if token == CURSOR => {
+            own(which, "/tokens", "/id")
+        }
         Command::Logs(logs) if logs.pod == CURSOR => objects(logs.which, "pod", &logs.namespace),
         Command::Why(why) if why.object.last()? == CURSOR => match (&why.object[..], typed.split_once('/')) {
             ([kind, _], _) => objects(why.which, kind, &why.namespace),
-            (_, Some((kind, _))) => Some(Source { prefix: format!("{kind}/"), ..objects(why.which, kind, &why.namespace)? }),
+            (_, Some((kind, _))) => {
+                Some(Source { prefix: format!("{kind}/"), ..objects(why.which, kind, &why.namespace)? })
+            }
             _ => objects(why.which, "pod", &why.namespace),
         },
         _ => None,

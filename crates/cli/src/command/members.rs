@@ -29,7 +29,7 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             Ok(())
         }
         Some(MembersCommand::Start(one)) => {
- let (id, which) = (id_of(&one).await?, one.which);
+            let (id, which) = (id_of(&one).await?, one.which);
             change("start", id, &which, &format!("member {id} did not start"), |member| !member["status"].is_null())
                 .await?;
             say(&format!("Member {id} runs."));

@@ -32,7 +32,8 @@ const FAILING_MAX: Duration = Duration::from_secs(15);
 const WAITING_MAX: Duration = Duration::from_mins(10);
 
 pub(crate) async fn run(run: Run) -> Result<()> {
-    let file = Some(Path::new(&run.source)).filter(|path| path.extension().is_some_and(|end| end == "wasm" || end == "wat"));
+    let file =
+        Some(Path::new(&run.source)).filter(|path| path.extension().is_some_and(|end| end == "wasm" || end == "wat"));
     let name = run.name.clone().unwrap_or_else(|| name_of(&run.source));
     if !dns_1035_label(&name).is_empty() {
         bail!("{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes");
@@ -62,7 +63,9 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     let kinds = if run.no_service { "deployment" } else { "deployment,service" };
     let removal = format!("kubectl delete {kinds} {name}{}", status::scope(Some(&run.namespace)));
     if !becomes_ready(&connection, &run.namespace, &name).await? {
-        bail!("{name} is not ready, and the cluster keeps trying; run the command again with other options, or: {removal}");
+        bail!(
+            "{name} is not ready, and the cluster keeps trying; run the command again with other options, or: {removal}"
+        );
     }
     if !run.no_service {
         let service = connection.get(&format!("/api/v1/namespaces/{}/services/{name}", run.namespace)).await?;
@@ -117,7 +120,8 @@ async fn running_cluster(which: &Which) -> Result<Entry> {
     }
     say("No cluster runs; starting one.");
     let data_dir = which.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
-    let mut arguments: Vec<OsString> = vec!["up".into(), "--detach".into(), "--data-dir".into(), data_dir.clone().into()];
+    let mut arguments: Vec<OsString> =
+        vec!["up".into(), "--detach".into(), "--data-dir".into(), data_dir.clone().into()];
     if let Some(file) = &which.kubeconfig {
         arguments.extend(["--kubeconfig".into(), file.into()]);
     }

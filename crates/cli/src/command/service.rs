@@ -38,7 +38,9 @@ pub(crate) async fn run(service: Service) -> Result<()> {
             manager.ask(&["daemon-reload"])?;
             say("The service is stopped and removed. The cluster's data stays.");
         }
-        Service::Uninstall if Manager::System.path()?.exists() => bail!("the service belongs to the system; run the command with sudo"),
+        Service::Uninstall if Manager::System.path()?.exists() => {
+            bail!("the service belongs to the system; run the command with sudo")
+        }
         Service::Uninstall => say("No service is installed."),
         Service::Status => status(if path.exists() { manager } else { Manager::System })?,
     }
@@ -50,7 +52,10 @@ async fn install(manager: Manager, path: &Path, options: &[String]) -> Result<()
     let unit = Unit::new(manager, kept.as_deref().unwrap_or(options))?;
     let own = manager.property("MainPID").context("systemd cannot be used (`coracle up -d` needs none)")?;
     if answering(&unit.data_dir).await.is_some_and(|process| process != own) {
-        bail!("the cluster runs outside the service; stop it first: coracle down --data-dir {}", unit.data_dir.display());
+        bail!(
+            "the cluster runs outside the service; stop it first: coracle down --data-dir {}",
+            unit.data_dir.display()
+        );
     }
     let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, &unit.text));
     written.with_context(|| format!("cannot write {}", path.display()))?;
@@ -61,8 +66,11 @@ async fn install(manager: Manager, path: &Path, options: &[String]) -> Result<()
         note("The service runs only while you are logged in. To start it at boot: sudo loginctl enable-linger $USER");
     }
     #[cfg(unix)]
-    if manager == Manager::System && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0 {
-        note("Root runs a program that another user can replace. Copy it to /usr/local/bin and install the service from there.");
+    if manager == Manager::System && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0
+    {
+        note(
+            "Root runs a program that another user can replace. Copy it to /usr/local/bin and install the service from there.",
+        );
     }
     manager.ask(&["restart", NAME])?;
     for _ in 0..LOOKS {
@@ -85,7 +93,9 @@ async fn answering(data_dir: &Path) -> Option<String> {
 
 fn status(manager: Manager) -> Result<()> {
     let path = manager.path()?;
-    let Ok(text) = fs::read_to_string(&path) else { bail!("no service is installed; `coracle service install` installs one") };
+    let Ok(text) = fs::read_to_string(&path) else {
+        bail!("no service is installed; `coracle service install` installs one")
+    };
     let state = manager.property("SubState")?;
     say(&format!("State:    {state}, {}", manager.property("UnitFileState")?));
     say(&format!("Unit:     {}", path.display()));
@@ -109,7 +119,9 @@ impl Manager {
     fn path(self) -> Result<PathBuf> {
         Ok(match self {
             Self::System => Path::new("/etc/systemd/system").join(NAME),
-            Self::User => dirs::config_dir().context("this user has no configuration directory")?.join("systemd/user").join(NAME),
+            Self::User => {
+                dirs::config_dir().context("this user has no configuration directory")?.join("systemd/user").join(NAME)
+            }
         })
     }
 

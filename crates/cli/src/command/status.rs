@@ -21,7 +21,8 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     let connection = connection::connect(&status.which).await?;
     let namespace = encode(status.namespace.as_deref().unwrap_or_default());
     let answer = connection.get(&format!("/coracle/v1/status?namespace={namespace}")).await;
-    let answer = answer.with_context(|| format!("no status from {} (`coracle up` starts a member)", connection.server()))?;
+    let answer =
+        answer.with_context(|| format!("no status from {} (`coracle up` starts a member)", connection.server()))?;
     if let Some(output) = status.output {
         data(output, &[answer]);
         return Ok(());
@@ -62,10 +63,17 @@ fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<
     let rows = members.items.iter().map(|member| {
         let remark = match (&member.away_since, machine) {
             (Some(since), _) => format!("lost {}", relative(since, now)),
-            (None, Some(machine)) if member.id == members.own => format!("answers here, started {}", relative(&machine.started, now)),
+            (None, Some(machine)) if member.id == members.own => {
+                format!("answers here, started {}", relative(&machine.started, now))
+            }
             _ => String::new(),
         };
-        [member.name.clone(), format!("{:?}", member.role).to_lowercase(), member.address.clone().unwrap_or_default(), remark]
+        [
+            member.name.clone(),
+            format!("{:?}", member.role).to_lowercase(),
+            member.address.clone().unwrap_or_default(),
+            remark,
+        ]
     });
     let lines = columns(&rows.collect::<Vec<_>>()).into_iter().zip(&members.items);
     let lines = lines.map(|(line, member)| if member.role == Role::Away { paint(Tone::Bad, &line) } else { line });
@@ -77,7 +85,8 @@ fn tally_lines(tally: &Tally) -> Vec<String> {
     if *total == 0 {
         return vec!["none".into()];
     }
-    let mut lines = vec![paint(if well == total { Tone::Good } else { Tone::Warning }, &format!("{well} of {total} well"))];
+    let mut lines =
+        vec![paint(if well == total { Tone::Good } else { Tone::Warning }, &format!("{well} of {total} well"))];
     for alike in unwell.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace) {
         let others = if alike.len() > 1 { format!(" and {} more", alike.len() - 1) } else { String::new() };
         lines.push(format!("{}{}{others}: {}", alike[0].subject, scope(alike[0].namespace.as_deref()), alike[0].cause));
@@ -89,7 +98,10 @@ fn tally_lines(tally: &Tally) -> Vec<String> {
 
 /// ` -n shop`, or nothing for the default namespace.
 pub(super) fn scope(namespace: Option<&str>) -> String {
-    namespace.filter(|namespace| *namespace != "default").map(|namespace| format!(" -n {namespace}")).unwrap_or_default()
+    namespace
+        .filter(|namespace| *namespace != "default")
+        .map(|namespace| format!(" -n {namespace}"))
+        .unwrap_or_default()
 }
 
 fn disk(machine: &Machine) -> String {
@@ -102,7 +114,10 @@ fn disk(machine: &Machine) -> String {
 /// Prints this program's version, and the cluster's where one answers.
 pub(crate) async fn version(which: &Which) -> Result<()> {
     let (version, level) = (env!("CARGO_PKG_VERSION"), coracle::FEATURE_LEVEL);
-    part("Program", [format!("Coracle {version} for {}/{}, feature level {level}", std::env::consts::OS, std::env::consts::ARCH)]);
+    part(
+        "Program",
+        [format!("Coracle {version} for {}/{}, feature level {level}", std::env::consts::OS, std::env::consts::ARCH)],
+    );
     let asked = async {
         let connection = connection::connect(which).await.ok()?;
         let answer = connection.get("/version").await.ok()?;

@@ -489,19 +489,19 @@ async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
 
 /// Prints the address of each node port of a Service.
 pub(super) async fn say_addresses(connection: &Connection, host: &str, service: &Value) -> Result<()> {
-        for port in service["spec"]["ports"].as_array().into_iter().flatten().filter(|port| port["protocol"] == "TCP") {
-            if let Some(node_port) = port["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()) {
-                let name = service["metadata"]["name"].as_str().unwrap_or_default();
-                if is_open(connection, node_port).await? {
-                    say(&format!("Service {name}: http://{host}:{node_port}"));
-                } else {
-                    say(&format!(
-                        "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."
-                    ));
-                }
+    for port in service["spec"]["ports"].as_array().into_iter().flatten().filter(|port| port["protocol"] == "TCP") {
+        if let Some(node_port) = port["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()) {
+            let name = service["metadata"]["name"].as_str().unwrap_or_default();
+            if is_open(connection, node_port).await? {
+                say(&format!("Service {name}: http://{host}:{node_port}"));
+            } else {
+                say(&format!(
+                    "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."
+                ));
             }
         }
-Ok(())
+    }
+    Ok(())
 }
 
 /// Says how to reach what runs beside this server.

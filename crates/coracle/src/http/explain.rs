@@ -32,7 +32,12 @@ const WAIT: Duration = Duration::from_secs(2);
 const LOG_LINES: usize = 15;
 const LOG_BYTES_MAX: usize = 256 << 10;
 
-pub(super) async fn serve(process: &Arc<Process>, parts: &Parts, path: &str, user: &UserInfo) -> Result<Response<Body>, Status> {
+pub(super) async fn serve(
+    process: &Arc<Process>,
+    parts: &Parts,
+    path: &str,
+    user: &UserInfo,
+) -> Result<Response<Body>, Status> {
     let mut request = Request::new(method(&parts.method)?, path, user.clone());
     request.headers = passed_headers(&parts.headers);
     request.query = query(parts.uri.query().unwrap_or_default());
@@ -87,7 +92,9 @@ impl Caller<'_> {
         let param = |name| self.request.param(name).filter(|value| !value.is_empty());
         let (registry, kind) = (Registry::builtin(), param("kind").unwrap_or_default());
         let resource = registry.by_name(kind).filter(|resource| KINDS.contains(&&*resource.gvk.kind));
-        let resource = resource.ok_or_else(|| Status::bad_request(format!("the kind {kind:?} has no explanation; these have one: {}", KINDS.join(", "))))?;
+        let resource = resource.ok_or_else(|| {
+            Status::bad_request(format!("the kind {kind:?} has no explanation; these have one: {}", KINDS.join(", ")))
+        })?;
         let namespace = if resource.namespaced { param("namespace").unwrap_or("default") } else { "" };
         let invalid = || Status::bad_request("the object needs a valid name and namespace");
         let key = ObjectKey::new(resource.group_resource.clone(), namespace, param("name").ok_or_else(invalid)?);
@@ -120,7 +127,8 @@ impl Caller<'_> {
     /// Reads a log by a request of the caller's own, which the member authorizes, audits and passes on to the pod's machine.
     async fn lines(&self, namespace: &str, log: &Log) -> Result<Vec<String>, &'static str> {
         let Log { pod, container, parameter, .. } = log;
-        let query = format!("container={container}&instance={parameter}&tailLines={LOG_LINES}&limitBytes={LOG_BYTES_MAX}");
+        let query =
+            format!("container={container}&instance={parameter}&tailLines={LOG_LINES}&limitBytes={LOG_BYTES_MAX}");
         let mut request = http::Request::get(format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"));
         for (name, value) in &self.request.headers {
             request = request.header(name, value);

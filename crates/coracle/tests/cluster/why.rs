@@ -27,7 +27,12 @@ fn builder() -> ClusterBuilder {
 }
 
 fn with_guests() -> ClusterBuilder {
-    builder().nodes(1).image("refused:1", REFUSED).image("silent:1", SILENT).image("greedy:1", GREEDY).image("idle:1", IDLE)
+    builder()
+        .nodes(1)
+        .image("refused:1", REFUSED)
+        .image("silent:1", SILENT)
+        .image("greedy:1", GREEDY)
+        .image("idle:1", IDLE)
 }
 
 fn spec(container: &str, more: &str) -> String {
@@ -45,7 +50,10 @@ fn pod(container: &str, more: &str) -> String {
 
 fn workload(kind: &str, pod: &str, more: &str) -> String {
     let template = format!("{{metadata: {{labels: {{app: web}}}}, spec: {pod}}}");
-    object(&format!("apps/v1/{kind}"), &format!("spec: {{selector: {{matchLabels: {{app: web}}}}, template: {template}, {more}}}"))
+    object(
+        &format!("apps/v1/{kind}"),
+        &format!("spec: {{selector: {{matchLabels: {{app: web}}}}, template: {template}, {more}}}"),
+    )
 }
 
 /// Applies a manifest and lets twenty virtual seconds pass.
@@ -81,7 +89,8 @@ fn fails(explanation: &Explanation, cause: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn a_wrong_image_is_named_with_the_rollout_that_brought_it() {
-    let cluster = builder().fake_nodes(1).script("web:2", Script::pull_error("web:2: not found")).start().await.unwrap();
+    let cluster =
+        builder().fake_nodes(1).script("web:2", Script::pull_error("web:2: not found")).start().await.unwrap();
     for kind in ["Deployment"] {
         plant(&cluster, &workload(kind, &spec("image: 'web:1'", ""), "")).await;
         assert_eq!(why(&cluster, kind).await.cause, format!("The {kind} wants 1 pod: 1 available, 1 up to date."));
@@ -97,13 +106,17 @@ async fn a_wrong_image_is_named_with_the_rollout_that_brought_it() {
 async fn a_wrong_secret_and_a_wrong_key_are_told_apart() {
     let found = why_pod("image: 'idle:1', envFrom: [{secretRef: {name: db}}]", "").await;
     fails(&found, "Container c needs the Secret db, which does not exist.");
-    let found = why_pod("image: 'idle:1', env: [{name: A, valueFrom: {secretKeyRef: {name: web, key: pin}}}]", "").await;
+    let found =
+        why_pod("image: 'idle:1', env: [{name: A, valueFrom: {secretKeyRef: {name: web, key: pin}}}]", "").await;
     fails(&found, "Container c needs the key pin, which the Secret web does not have.");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_config_map_of_a_volume_is_named() {
-    let found = why_pod("image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]", "volumes: [{name: v, configMap: {name: files}}]");
+    let found = why_pod(
+        "image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]",
+        "volumes: [{name: v, configMap: {name: files}}]",
+    );
     fails(&found.await, "Container c needs the ConfigMap files, which does not exist.");
 }
 
@@ -143,7 +156,10 @@ async fn a_bad_liveness_probe_is_named_at_every_moment_of_its_loop() {
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_claim_is_named() {
-    let found = why_pod("image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]", "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]");
+    let found = why_pod(
+        "image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]",
+        "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]",
+    );
     fails(&found.await, "The pod needs the PersistentVolumeClaim data, which does not exist.");
 }
 
@@ -161,11 +177,16 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     fails(&ask(&cluster, None, &format!("why?kind=node&name={node}")).await.unwrap(), &cause);
     let status: Overview = ask(&cluster, None, "status").await.unwrap();
     let lost = &status.members.unwrap().items[2];
-    assert_eq!((lost.role, &*coracle::why::relative(lost.away_since.as_ref().unwrap(), &status.now)), (Role::Away, "10s ago"));
+    assert_eq!(
+        (lost.role, &*coracle::why::relative(lost.away_since.as_ref().unwrap(), &status.now)),
+        (Role::Away, "10s ago")
+    );
     assert_eq!((status.nodes.unwrap().well, &status.pods.unwrap().unwell[0].cause), (2, &cause));
     cluster.member(2).kill();
     let status: Overview = ask(&cluster, None, "status").await.unwrap();
-    assert!(status.members.unwrap().summary.starts_with("This machine is alone") && status.unread[0].contains("last known"));
+    assert!(
+        status.members.unwrap().summary.starts_with("This machine is alone") && status.unread[0].contains("last known")
+    );
     fails(&why(&cluster, "pod").await, &cause);
 }
 
@@ -174,7 +195,8 @@ async fn after_a_wrong_password() -> Cluster {
     let cluster = with_guests().start().await.unwrap();
     plant(&cluster, &object("Secret", "data: {PIN: MTIz}")).await;
     plant(&cluster, &object("Secret", "data: {PIN: NDU2}")).await;
-    plant(&cluster, &workload("Deployment", &spec("image: 'refused:1', envFrom: [{secretRef: {name: web}}]", ""), "")).await;
+    plant(&cluster, &workload("Deployment", &spec("image: 'refused:1', envFrom: [{secretRef: {name: web}}]", ""), ""))
+        .await;
     cluster
 }
 
@@ -182,7 +204,10 @@ async fn after_a_wrong_password() -> Cluster {
 async fn a_crash_is_explained_by_its_log_and_the_change_before_it() {
     let found = why(&after_a_wrong_password().await, "deploy").await;
     fails(&found, "Container c exits with code 1 after it prints: Error: wrong password");
-    assert_eq!((&*found.changes[0].object, &*found.changes[0].text), ("secret/web", "changed by coracle, 20s before the first failure"));
+    assert_eq!(
+        (&*found.changes[0].object, &*found.changes[0].text),
+        ("secret/web", "changed by coracle, 20s before the first failure")
+    );
     assert_eq!((found.logs.len(), &*found.logs[0].instance), (1, "first failure"));
     assert!(!format!("{found:?}").contains("NDU2"));
 }
@@ -190,11 +215,19 @@ async fn a_crash_is_explained_by_its_log_and_the_change_before_it() {
 #[tokio::test(start_paused = true)]
 async fn each_fact_needs_the_callers_own_permission() {
     let cluster = after_a_wrong_password().await;
-    let why = async |name: &str| ask::<Explanation>(&cluster, Some("jane"), &format!("why?kind=deploy&name={name}")).await;
+    let why =
+        async |name: &str| ask::<Explanation>(&cluster, Some("jane"), &format!("why?kind=deploy&name={name}")).await;
     assert_eq!((why("web").await.unwrap_err(), why("absent").await.unwrap_err()), (403, 403));
-    let binding = "roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: web}, subjects: [{kind: User, name: jane}]";
+    let binding =
+        "roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: web}, subjects: [{kind: User, name: jane}]";
     cluster.apply(&object("rbac.authorization.k8s.io/v1/RoleBinding", binding)).await.unwrap();
-    let steps = [("deployments", "0 available"), ("replicasets, pods", "pod/web-"), ("events", "BackOff"), ("pods/log", "password"), ("secrets", "changed by")];
+    let steps = [
+        ("deployments", "0 available"),
+        ("replicasets, pods", "pod/web-"),
+        ("events", "BackOff"),
+        ("pods/log", "password"),
+        ("secrets", "changed by"),
+    ];
     for granted in 1..=steps.len() {
         let resources = steps.map(|(resource, _)| resource)[..granted].join(", ");
         let rules = format!("rules: [{{apiGroups: ['*'], verbs: [get, list], resources: [{resources}]}}]");
@@ -215,7 +248,10 @@ async fn each_fact_needs_the_callers_own_permission() {
 #[tokio::test(start_paused = true)]
 async fn a_failure_without_a_trace_is_called_unknown() {
     let found = why_pod("image: 'silent:1'", "").await;
-    assert_eq!((found.verdict, &*found.cause), (Verdict::Unknown, "The cause is unknown: container c exits with code 3, and its log is empty."));
+    assert_eq!(
+        (found.verdict, &*found.cause),
+        (Verdict::Unknown, "The cause is unknown: container c exits with code 3, and its log is empty.")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,7 +259,14 @@ async fn a_service_with_a_wrong_selector_or_port_says_so() {
     let cluster = builder().fake_nodes(1).start().await.unwrap();
     plant(&cluster, &workload("ReplicaSet", &spec("image: 'web:1', ports: [{containerPort: 3000}]", ""), "")).await;
     let service = async |app: &str, port: u16| {
-        plant(&cluster, &object("Service", &format!("spec: {{selector: {{app: {app}}}, ports: [{{port: 80, targetPort: {port}}}]}}"))).await;
+        plant(
+            &cluster,
+            &object(
+                "Service",
+                &format!("spec: {{selector: {{app: {app}}}, ports: [{{port: 80, targetPort: {port}}}]}}"),
+            ),
+        )
+        .await;
         why(&cluster, "svc").await
     };
     fails(&service("wbe", 3000).await, "No pod has the labels app=wbe that the Service selects.");
@@ -237,19 +280,24 @@ async fn refused_pods_and_a_failed_job_are_explained() {
     plant(&cluster, &workload("Deployment", &spec("image: 'idle:1'", "priorityClassName: vip"), "")).await;
     let cause = why(&cluster, "deploy").await.cause;
     assert!(cause.starts_with("The API server refuses the pods of the Deployment") && cause.contains("vip"), "{cause}");
-    let job = format!("spec: {{backoffLimit: 0, template: {{spec: {}}}}}", spec("image: 'refused:1'", "restartPolicy: Never"));
+    let job = format!(
+        "spec: {{backoffLimit: 0, template: {{spec: {}}}}}",
+        spec("image: 'refused:1'", "restartPolicy: Never")
+    );
     plant(&cluster, &object("batch/v1/Job", &job)).await;
     fails(&why(&cluster, "job").await, "Container c exits with code 1 after it prints: Error: wrong password");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_rollout_that_waits_for_a_container_that_ignores_sigterm_says_so() {
-    let cluster = builder().fake_nodes(1).script("web:1", Script { stop_after: None, ..Script::runs() }).start().await.unwrap();
+    let cluster =
+        builder().fake_nodes(1).script("web:1", Script { stop_after: None, ..Script::runs() }).start().await.unwrap();
     for image in ["image: 'web:1'", "image: 'web:2'"] {
         plant(&cluster, &workload("Deployment", &spec(image, ""), "strategy: {type: Recreate}")).await;
     }
     let found = why(&cluster, "deploy").await;
     assert_eq!(found.cause, "Container c still runs after SIGTERM, so the node waits out its grace period of 30s.");
-    let event = "StillRunning: Container c still runs 5s after SIGTERM; the node kills it when its grace period ends, in 25s";
+    let event =
+        "StillRunning: Container c still runs 5s after SIGTERM; the node kills it when its grace period ends, in 25s";
     assert!(found.timeline.iter().any(|moment| moment.text == event), "{found:#?}");
 }

@@ -317,7 +317,10 @@ impl Container {
                 let signal = super::spec_value(pod, self.role, self.name())["lifecycle"]["stopSignal"].as_str();
                 let message = format!(
                     "Container {} still runs {}s after {}; the node kills it when its grace period ends, in {:.0}s",
-                    self.name(), SLOW_STOP.as_secs(), signal.unwrap_or("SIGTERM"), stop.deadline.saturating_since(now).as_secs_f64()
+                    self.name(),
+                    SLOW_STOP.as_secs(),
+                    signal.unwrap_or("SIGTERM"),
+                    stop.deadline.saturating_since(now).as_secs_f64()
                 );
                 self.event(pod, context, EventType::Warning, reasons::STILL_RUNNING, message);
             }

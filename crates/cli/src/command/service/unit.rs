@@ -26,11 +26,16 @@ impl Unit {
         let mut command = Up::augment_args(clap::Command::new("up")).no_binary_name(true);
         let matches = command.try_get_matches_from_mut(options).map_err(|error| {
             let text = error.to_string();
-            anyhow!("{}; `coracle up --help` lists the options", text.lines().next().unwrap_or_default().trim_start_matches("error: "))
+            anyhow!(
+                "{}; `coracle up --help` lists the options",
+                text.lines().next().unwrap_or_default().trim_start_matches("error: ")
+            )
         })?;
         let up = Up::from_arg_matches(&matches)?;
         if up.memory || up.background.detach || !up.manifests.is_empty() {
-            bail!("a service takes no --memory, -d or -f: it keeps its state, and `coracle up -f` applies manifests to it once");
+            bail!(
+                "a service takes no --memory, -d or -f: it keeps its state, and `coracle up -f` applies manifests to it once"
+            );
         }
         let data_dir = absolute(up.which.data_dir.map_or_else(connection::default_data_dir, Ok)?)?;
         let kubeconfig = absolute(kubeconfig::path(up.which.kubeconfig.as_deref())?)?;
@@ -40,7 +45,9 @@ impl Unit {
         words.extend([option("data-dir", data_dir.as_os_str())?, option("kubeconfig", kubeconfig.as_os_str())?]);
         for argument in command.get_arguments() {
             let (id, name) = (argument.get_id().as_str(), argument.get_long().unwrap_or_default());
-            if matches!(name, "data-dir" | "kubeconfig" | "unattended") || matches.value_source(id) != Some(ValueSource::CommandLine) {
+            if matches!(name, "data-dir" | "kubeconfig" | "unattended")
+                || matches.value_source(id) != Some(ValueSource::CommandLine)
+            {
                 continue;
             }
             for value in matches.get_raw(id).into_iter().flatten() {
@@ -60,7 +67,9 @@ impl Unit {
 fn text(manager: Manager, command: &str, variables: &str) -> String {
     // `After` also orders the stop: the member ends while the network and Docker Engine are still there. `User` sets HOME.
     let (order, user, target) = match manager {
-        Manager::System => ("Wants=network-online.target\nAfter=network-online.target docker.service\n", "User=root\n", "multi-user"),
+        Manager::System => {
+            ("Wants=network-online.target\nAfter=network-online.target docker.service\n", "User=root\n", "multi-user")
+        }
         Manager::User => ("", "", "default"),
     };
     format!(
@@ -115,7 +124,8 @@ mod tests {
 
     #[test]
     fn a_unit_has_its_options_with_absolute_paths_and_gives_them_back() {
-        let text = unit(&["--data-dir", "/a \"b\" 5% $c", "--lan", "--listen", "7443", "--registries", "r.yaml"]).unwrap();
+        let text =
+            unit(&["--data-dir", "/a \"b\" 5% $c", "--lan", "--listen", "7443", "--registries", "r.yaml"]).unwrap();
         let registries = format!("--registries={}", absolute("r.yaml").unwrap().display());
         for part in [r#" "--data-dir=/a \"b\" 5%% $$c" "#, " --listen=7443 --lan ", &registries] {
             assert!(text.contains(part), "{part}: {text}");
