@@ -8,8 +8,8 @@
 use std::process::ExitCode;
 
 use coracle_benches::{
-    Report, access, client, containers, cpu, definitions, deletions, deployment, jobs, lists, members, network, scheduling,
-    start, tunnel, wasm, writes,
+    Report, access, client, containers, cpu, definitions, deletions, deployment, jobs, lists, members, network,
+    scheduling, start, tunnel, wasm, writes,
 };
 
 /// The one of the binary `coracle`.
@@ -53,8 +53,8 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
             writes::measure(&mut report).await?;
         }
         if wanted("jobs") {
- jobs::measure(&mut report).await?;
-}
+            jobs::measure(&mut report).await?;
+        }
         if wanted("lists") {
             lists::measure(&mut report).await?;
         }

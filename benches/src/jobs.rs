@@ -52,7 +52,8 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     }
     let sleep = |seconds: &str| json!({"name": "main", "image": containers::IMAGE, "command": ["/bin/sleep", seconds]});
     let (member, node) = containers::one_node(&directory.path().join("docker"), Path::new(containers::SOCKET))?;
-    let side = Side { name: "container", ends: sleep("0"), sleeps: sleep("1000000"), together: 20, outside: engine_memory };
+    let side =
+        Side { name: "container", ends: sleep("0"), sleeps: sleep("1000000"), together: 20, outside: engine_memory };
     let result = side.measure(report, member).await;
     containers::remove(&[&node, containers::OURS])?;
     result
@@ -75,7 +76,11 @@ impl Side {
             times.push(run(format!("ends-{number}"), &self.ends, |status| status["completionTime"].is_string()).await?);
         }
         let first = times.remove(0);
-        report.time(&format!("a {} Job from create to Complete, fsync, median", self.name), median(times), Target::None);
+        report.time(
+            &format!("a {} Job from create to Complete, fsync, median", self.name),
+            median(times),
+            Target::None,
+        );
         report.time("  the first one of the node", first, Target::None);
         let mut used = Vec::new();
         for numbers in [0..=0, 1..=self.together] {
@@ -93,7 +98,8 @@ impl Side {
 
 async fn until(jobs: &mut Watch, name: &str, is_reached: fn(&Value) -> bool) -> anyhow::Result<()> {
     loop {
-        let job = tokio::time::timeout(PATIENCE, jobs.next()).await.with_context(|| format!("Job {name} is stuck"))??;
+        let job =
+            tokio::time::timeout(PATIENCE, jobs.next()).await.with_context(|| format!("Job {name} is stuck"))??;
         if job["metadata"]["name"] == name && is_reached(&job["status"]) {
             return Ok(());
         }
@@ -106,7 +112,9 @@ fn engine_memory() -> anyhow::Result<u64> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
         Some(text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.to_owned())
     };
-    let is_engine = |pid: &str| field(pid, "status", "Name:").is_some_and(|name| name == "dockerd" || name.starts_with("containerd"));
+    let is_engine = |pid: &str| {
+        field(pid, "status", "Name:").is_some_and(|name| name == "dockerd" || name.starts_with("containerd"))
+    };
     let pids = std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let kibibytes: u64 = pids
         .filter(|pid| is_engine(pid) || field(pid, "status", "PPid:").is_some_and(|parent| is_engine(&parent)))

@@ -101,7 +101,9 @@ async fn a_container_that_fails_backs_off_and_counts(cluster: &Cluster) {
 }
 
 async fn each_kind_of_workload_runs_its_pod(cluster: &Cluster) {
-    for (group, kind, count) in [("batch", "Job", "succeeded"), ("apps", "StatefulSet", "readyReplicas"), ("apps", "DaemonSet", "numberReady")] {
+    for (group, kind, count) in
+        [("batch", "Job", "succeeded"), ("apps", "StatefulSet", "readyReplicas"), ("apps", "DaemonSet", "numberReady")]
+    {
         let name = kind.to_lowercase();
         let spec = if kind == "Job" {
             json!({"template": {"spec": {"restartPolicy": "Never", "containers": one(SUCCEEDS)}}})
@@ -110,7 +112,8 @@ async fn each_kind_of_workload_runs_its_pod(cluster: &Cluster) {
                 "metadata": {"labels": {"app": name}}, "spec": {"terminationGracePeriodSeconds": 1, "containers": one(RUNS)},
             }})
         };
-        let object = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": name}, "spec": spec});
+        let object =
+            json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": name}, "spec": spec});
         cluster.apply(&object.to_string()).await.unwrap();
         let path = format!("/apis/{group}/v1/namespaces/default/{name}s/{name}");
         until(cluster, &path, "counted its pod", |found| found["status"][count] == 1).await;

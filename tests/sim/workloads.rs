@@ -107,7 +107,9 @@ fn a_daemon_that_a_client_marks_as_failed_is_replaced_even_on_a_cordoned_node() 
 #[test]
 fn a_clients_condition_stays_in_the_status() {
     let mut c = cluster(1, "sts/a \n ds/b \n rc/web");
-    for (group, object) in [("apis/apps", "statefulsets/a"), ("apis/apps", "daemonsets/b"), ("api", "replicationcontrollers/web")] {
+    for (group, object) in
+        [("apis/apps", "statefulsets/a"), ("apis/apps", "daemonsets/b"), ("api", "replicationcontrollers/web")]
+    {
         let status = json!({"conditions": [{"type": "Checked", "status": "True"}], "observedGeneration": 0});
         patch(&mut c, &format!("/{group}/v1/namespaces/default/{object}/status"), json!({"status": status}));
         assert_eq!(at(&c, object, "/status/observedGeneration"), 1, "{object}");
@@ -119,7 +121,8 @@ fn a_clients_condition_stays_in_the_status() {
 fn the_scale_subresource_names_the_selector_and_changes_the_pods() {
     for (set, path) in [("rc/web", RC), ("sts/web", "/apis/apps/v1/namespaces/default/statefulsets/web")] {
         let mut c = cluster(1, set);
-        let scale = patch(&mut c, &format!("{path}/scale"), json!({"spec": {"replicas": 3}, "status": {"replicas": 0}}));
+        let scale =
+            patch(&mut c, &format!("{path}/scale"), json!({"spec": {"replicas": 3}, "status": {"replicas": 0}}));
         assert_eq!(scale["status"], json!({"replicas": 1, "selector": "app=web"}));
         assert_eq!(at(&c, set, "/status/readyReplicas"), 3);
     }
@@ -159,7 +162,8 @@ fn running_pods_that_own_each_other_in_a_circle_all_go() {
     let mut c = cluster(1, "pod/a \n pod/b \n pod/c");
     for (pod, owner) in [("a", "b"), ("b", "c"), ("c", "a")] {
         let uid = at(&c, &format!("pod/{owner}"), "/metadata/uid");
-        let owners = json!([{"apiVersion": "v1", "kind": "Pod", "name": owner, "uid": uid, "blockOwnerDeletion": true}]);
+        let owners =
+            json!([{"apiVersion": "v1", "kind": "Pod", "name": owner, "uid": uid, "blockOwnerDeletion": true}]);
         c.apply(&format!("pod/{pod} metadata.ownerReferences={owners}"));
     }
     c.delete("pod/a", Propagation::Foreground);

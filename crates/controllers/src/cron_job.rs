@@ -47,7 +47,10 @@ impl Controller for CronJobController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(CRON_JOBS), Watch::of(JOBS, |_, job| Vec::from_iter(controller_key(job, &CRON_JOBS, "CronJob")))]
+        vec![
+            Watch::own(CRON_JOBS),
+            Watch::of(JOBS, |_, job| Vec::from_iter(controller_key(job, &CRON_JOBS, "CronJob"))),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -112,7 +115,9 @@ struct CronJob<'a> {
 impl<'a> CronJob<'a> {
     /// The unfinished Jobs of the schedule. A manual Job neither blocks a run nor is replaced by one.
     fn active(&self) -> impl Iterator<Item = &Job<'a>> {
-        self.jobs.values().filter(|job| job.end().is_none() && job.value["metadata"]["annotations"][SCHEDULED].is_string())
+        self.jobs
+            .values()
+            .filter(|job| job.end().is_none() && job.value["metadata"]["annotations"][SCHEDULED].is_string())
     }
 
     fn write_status(&self, actions: &mut Vec<Action>) {
@@ -126,7 +131,8 @@ impl<'a> CronJob<'a> {
         let success = successes.chain([&old["lastSuccessfulTime"]]).max_by_key(|at| time(at));
         let status = json!({"active": (!active.is_empty()).then_some(active), "lastSuccessfulTime": success});
         actions.extend(patch_status(self.owner.object, self.owner.value, status));
-        let names: BTreeSet<&str> = list(&old["active"]).iter().take(ACTIVE_MAX).map(|job| text(&job["name"])).collect();
+        let names: BTreeSet<&str> =
+            list(&old["active"]).iter().take(ACTIVE_MAX).map(|job| text(&job["name"])).collect();
         actions.extend(names.into_iter().filter_map(|name| {
             let end = self.jobs.get(name)?.end()?;
             Some(self.owner.event(Normal, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}")))
@@ -136,7 +142,8 @@ impl<'a> CronJob<'a> {
     fn prune(&self, actions: &mut Vec<Action>) {
         for (end, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
             let Some(limit) = self.spec[limit].as_u64() else { continue };
-            let mut jobs: Vec<_> = self.jobs.values().rev().filter(|job| job.end() == Some(end) && job.stays()).collect();
+            let mut jobs: Vec<_> =
+                self.jobs.values().rev().filter(|job| job.end() == Some(end) && job.stays()).collect();
             jobs.sort_by_cached_key(|job| Reverse(time(&job.value["status"]["startTime"])));
             self.delete(jobs.into_iter().skip(limit as usize), actions);
         }
@@ -146,7 +153,11 @@ impl<'a> CronJob<'a> {
     fn delete(&'a self, jobs: impl Iterator<Item = &'a Job<'a>>, actions: &mut Vec<Action>) {
         for job in jobs.take(ACTIONS_MAX) {
             actions.push(delete(job.object, Some("Background")));
-            actions.push(self.owner.event(Normal, "SuccessfulDelete", format!("Deleted job {}", job.object.key().name)));
+            actions.push(self.owner.event(
+                Normal,
+                "SuccessfulDelete",
+                format!("Deleted job {}", job.object.key().name),
+            ));
         }
     }
 
@@ -162,7 +173,11 @@ impl<'a> CronJob<'a> {
     /// Starts the latest run that is due. Returns the time of the next one.
     fn schedule(&self, now: Timestamp, actions: &mut Vec<Action>) -> Option<Timestamp> {
         let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
-        let last = time(&self.owner.value["status"]["lastScheduleTime"]).or(self.owner.object.metadata().creation_timestamp)?;
+        let last = time(&self.owner.value["status"]["lastScheduleTime"]).or(self
+            .owner
+            .object
+            .metadata()
+            .creation_timestamp)?;
         let deadline = self.spec["startingDeadlineSeconds"].as_u64().map_or(Duration::MAX, Duration::from_secs);
         let is_in_time = |run: &Timestamp| now.truncate_to_secs().saturating_since(*run) <= deadline;
         let mut due = schedule.due(&zone, last, now);
@@ -175,13 +190,21 @@ impl<'a> CronJob<'a> {
                 self.start(run, &zone, actions);
             }
             Some(run) => {
-                actions.push(self.owner.event(Warning, "MissSchedule", format!("Missed scheduled time to start a job: {run}")));
+                actions.push(self.owner.event(
+                    Warning,
+                    "MissSchedule",
+                    format!("Missed scheduled time to start a job: {run}"),
+                ));
             }
             None => {}
         }
         let next = schedule.next(&zone, last, now);
         if next.is_none() {
-            actions.push(self.owner.event(Warning, "InvalidSchedule", "The schedule has no run in the next five years".into()));
+            actions.push(self.owner.event(
+                Warning,
+                "InvalidSchedule",
+                "The schedule has no run in the next five years".into(),
+            ));
         }
         next
     }
@@ -192,7 +215,8 @@ impl<'a> CronJob<'a> {
         if !self.jobs.contains_key(name.as_str()) {
             match text(&self.spec["concurrencyPolicy"]) {
                 "Forbid" if self.active().next().is_some() => {
-                    let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
+                    let message =
+                        "Not starting job because prior execution is running and concurrency policy is Forbid";
                     return actions.push(self.owner.event(Normal, "JobAlreadyActive", message.into()));
                 }
                 "Replace" => self.delete(self.active().filter(|job| job.stays()), actions),

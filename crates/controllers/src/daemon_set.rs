@@ -60,8 +60,9 @@ impl Controller for DaemonSetController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let mut outcome =
-            self.sets.reconcile(&KIND, context, key, |round, batches, actions| decide(round, &mut self.rng, batches, actions));
+        let mut outcome = self
+            .sets
+            .reconcile(&KIND, context, key, |round, batches, actions| decide(round, &mut self.rng, batches, actions));
         if outcome.actions.is_empty() {
             // A set without pods still reads every node.
             outcome.rest = outcome.rest.max(REST_PER_POD * context.view.count(&NODES, None) as u32);
@@ -109,7 +110,9 @@ struct Plan<'a> {
 impl<'a> Plan<'a> {
     /// Keeps the oldest ready pods of a node, and deletes their duplicates.
     fn slot(&mut self, node: &'a str, mut pods: Vec<&'a PodEntry>, newest: &str, surges: bool) -> Slot<'a> {
-        pods.sort_by_key(|entry| (!entry.pod.is_ready(), entry.pod.spec.node_name.is_empty(), entry.object.metadata().creation_timestamp));
+        pods.sort_by_key(|entry| {
+            (!entry.pod.is_ready(), entry.pod.spec.node_name.is_empty(), entry.object.metadata().creation_timestamp)
+        });
         let is_blocked = pods.iter().any(|entry| entry.is_going() != entry.pod.is_terminal());
         let mut slot = Slot { node, is_blocked, ..Slot::default() };
         for entry in pods.into_iter().filter(|entry| entry.is_active()) {
@@ -154,7 +157,8 @@ impl<'a> Plan<'a> {
 fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut Vec<Action>) -> Value {
     let (view, set, newest) = (round.context.view, &round.set, hash(&round.history.newest));
     let strategy = &set.value["spec"]["updateStrategy"];
-    let limit = |name: &str, nodes: usize| share(&strategy["rollingUpdate"][name], nodes as i64, true).unwrap_or(0) as usize;
+    let limit =
+        |name: &str, nodes: usize| share(&strategy["rollingUpdate"][name], nodes as i64, true).unwrap_or(0) as usize;
     let rolls = strategy["type"] != "OnDelete";
     let surges = rolls && limit("maxSurge", 1) > 0;
     let placement = Placement::of(&set.value["spec"]["template"]["spec"]);

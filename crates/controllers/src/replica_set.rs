@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::{Gvk, ObjectKey};
 use coracle_api::resources::{PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS};
+use coracle_api::{Gvk, ObjectKey};
 use coracle_base::Rng;
 
 use crate::object::{number, read};
 use crate::pod::PodEntry;
-use crate::workload::{Batches, Hold, min_ready, REST_PER_POD, Workload, first_to_go, owners_of};
+use crate::workload::{Batches, Hold, REST_PER_POD, Workload, first_to_go, min_ready, owners_of};
 use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
 
 mod status;
@@ -35,13 +35,19 @@ pub struct ReplicaSetController {
 impl ReplicaSetController {
     /// A controller that draws pod names from `rng`.
     pub fn new(rng: Rng) -> Self {
-        let watches = vec![Watch::own(REPLICA_SETS), Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet"))];
+        let watches = vec![
+            Watch::own(REPLICA_SETS),
+            Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet")),
+        ];
         Self { name: "replicaset-controller", gvk: REPLICA_SET, watches, rng, progress: BTreeMap::new() }
     }
 
     /// The same for ReplicationControllers.
     pub fn of_replication_controllers(rng: Rng) -> Self {
-        let watches = vec![Watch::own(REPLICATION_CONTROLLERS), Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICATION_CONTROLLERS, "ReplicationController"))];
+        let watches = vec![
+            Watch::own(REPLICATION_CONTROLLERS),
+            Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICATION_CONTROLLERS, "ReplicationController")),
+        ];
         Self { name: "replication-controller", gvk: REPLICATION_CONTROLLER, watches, ..Self::new(rng) }
     }
 }

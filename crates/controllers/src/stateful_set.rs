@@ -106,9 +106,10 @@ impl<'a> Ordinals<'a> {
     fn of(round: &'a Round<'a>) -> Self {
         let (spec, status) = (&round.set.value["spec"], &round.set.value["status"]);
         let start = number(&spec["ordinals"]["start"], 0);
-        let current = round.history.older.iter().find(|revision| {
-            status["currentRevision"] == revision.name() && revision.template()["spec"].is_object()
-        });
+        let current =
+            round.history.older.iter().find(|revision| {
+                status["currentRevision"] == revision.name() && revision.template()["spec"].is_object()
+            });
         Self {
             round,
             spec,
@@ -134,7 +135,8 @@ impl<'a> Ordinals<'a> {
     }
 
     fn to_delete(&self) -> Vec<PodEntry> {
-        let mut surplus: Vec<i64> = self.pods.keys().copied().filter(|ordinal| !self.wanted.contains(ordinal)).collect();
+        let mut surplus: Vec<i64> =
+            self.pods.keys().copied().filter(|ordinal| !self.wanted.contains(ordinal)).collect();
         let ordinals = if !self.is_ordered {
             surplus.extend(self.next_to_update());
             surplus

@@ -21,7 +21,8 @@ pub(crate) use self::history::{History, Revision, template_hash};
 pub(crate) use self::hold::Hold;
 pub(crate) use self::rank::first_to_go;
 use crate::object::{
-    controller_key, controller_reference, delete, finalizers, from_template, number, owner_references, patch, selecting, selector_of,
+    controller_key, controller_reference, delete, finalizers, from_template, number, owner_references, patch,
+    selecting, selector_of,
 };
 use crate::pod::PodEntry;
 use crate::{Action, EventRecord, EventType, Failure, Verb};
@@ -73,7 +74,13 @@ impl Workload<'_> {
         self.claim_where(view, |_| true, PodEntry::is_active, actions)
     }
 
-    fn claim_where(&self, view: &View, is_member: impl Fn(&Object) -> bool, may_adopt: fn(&PodEntry) -> bool, actions: &mut Vec<Action>) -> Vec<PodEntry> {
+    fn claim_where(
+        &self,
+        view: &View,
+        is_member: impl Fn(&Object) -> bool,
+        may_adopt: fn(&PodEntry) -> bool,
+        actions: &mut Vec<Action>,
+    ) -> Vec<PodEntry> {
         let selector = selector_of(self.value);
         let own = &self.object.metadata().uid;
         let mut pods = Vec::new();
@@ -138,7 +145,10 @@ impl Workload<'_> {
 
     /// The new pods up to the first one that the selector excludes by a label of the controller's own.
     /// Such a pod would be released and replaced without end.
-    pub(crate) fn selected(&self, pods: impl Iterator<Item = (ObjectKey, Value)>) -> impl Iterator<Item = (ObjectKey, Value)> {
+    pub(crate) fn selected(
+        &self,
+        pods: impl Iterator<Item = (ObjectKey, Value)>,
+    ) -> impl Iterator<Item = (ObjectKey, Value)> {
         let selector = selector_of(self.value);
         pods.take_while(move |(_, pod)| selector.matches(&Metadata::of(pod).labels))
     }
@@ -146,7 +156,12 @@ impl Workload<'_> {
     /// The message about a created or deleted pod. `verb` is `Create` or `Delete`.
     fn did(&self, verb: &str, pod: &ObjectKey) -> String {
         if self.gvk == STATEFUL_SET {
-            return format!("{} Pod {} in StatefulSet {} successful", verb.to_lowercase(), pod.name, self.object.key().name);
+            return format!(
+                "{} Pod {} in StatefulSet {} successful",
+                verb.to_lowercase(),
+                pod.name,
+                self.object.key().name
+            );
         }
         format!("{verb}d pod: {}", pod.name)
     }
@@ -229,11 +244,7 @@ impl Batches {
     pub(crate) fn report(&mut self, view: &View, workload: &Workload<'_>, actions: &mut Vec<Action>) {
         for pod in std::mem::take(&mut self.created) {
             if view.object(&pod).is_some() {
-                actions.push(workload.event(
-                    EventType::Normal,
-                    "SuccessfulCreate",
-                    workload.did("Create", &pod),
-                ));
+                actions.push(workload.event(EventType::Normal, "SuccessfulCreate", workload.did("Create", &pod)));
             }
         }
         for pod in std::mem::take(&mut self.deleted) {

@@ -181,7 +181,9 @@ fn selects(spec: &Value, name: &str, labels: &BTreeMap<String, String>) -> bool 
     let selector = spec["nodeSelector"].as_object().into_iter().flatten();
     let selected = selector.into_iter().all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str());
     let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    selected && (required.is_null() || items(&required["nodeSelectorTerms"]).any(|term| NodeTerm::of(term).matches(name, labels)))
+    selected
+        && (required.is_null()
+            || items(&required["nodeSelectorTerms"]).any(|term| NodeTerm::of(term).matches(name, labels)))
 }
 
 fn items(value: &Value) -> impl Iterator<Item = &Value> {

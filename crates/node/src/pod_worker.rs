@@ -26,8 +26,8 @@ use crate::runtime::{
 use crate::{ContainerCheckpoint, EventType, PodCheckpoint, storage, volume};
 
 use report::Report;
-use setup::{Sandbox, VolumeState};
 pub(crate) use setup::host_ports;
+use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 
 /// What a sidecar has at least to end by itself when the others have used up the pod's grace.

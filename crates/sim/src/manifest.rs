@@ -160,8 +160,8 @@ fn template(resource: &Resource, key: &ObjectKey) -> Value {
             });
         }
         "ReplicationController" => {
- object["spec"] = json!({"template": {"metadata": {"labels": {"app": name}}, "spec": pod}});
-}
+            object["spec"] = json!({"template": {"metadata": {"labels": {"app": name}}, "spec": pod}});
+        }
         "Pod" => {
             object["metadata"]["labels"] = json!({"app": name});
             object["spec"] = pod;

@@ -42,9 +42,14 @@ fn requirements(expressions: &Value) -> Vec<Requirement> {
             "Lt" => Operator::LessThan,
             _ => return None,
         };
-        let values = expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+        let values = expression["values"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect();
         Some(Requirement { key: expression["key"].as_str().unwrap_or_default().to_owned(), operator, values })
     };
     expressions.as_array().into_iter().flatten().filter_map(one).collect()
 }
-

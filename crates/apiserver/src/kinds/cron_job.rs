@@ -91,7 +91,11 @@ fn time_zone(name: &str) -> Vec<String> {
 
 fn check_no_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if !spec["selector"].is_null() {
-        causes.invalid(&path.child("selector"), shown(LABEL_SELECTOR, &spec["selector"]), "`selector` will be auto-generated");
+        causes.invalid(
+            &path.child("selector"),
+            shown(LABEL_SELECTOR, &spec["selector"]),
+            "`selector` will be auto-generated",
+        );
     }
     if spec["manualSelector"] == true {
         causes.not_supported(&path.child("manualSelector"), true, &["nil", "false"]);

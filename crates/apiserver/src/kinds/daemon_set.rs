@@ -20,8 +20,15 @@ const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub(super) fn rules() -> Rules {
     let counts = [
-        "currentNumberScheduled", "numberMisscheduled", "desiredNumberScheduled", "numberReady", "observedGeneration",
-        "updatedNumberScheduled", "numberAvailable", "numberUnavailable", "collisionCount",
+        "currentNumberScheduled",
+        "numberMisscheduled",
+        "desiredNumberScheduled",
+        "numberReady",
+        "observedGeneration",
+        "updatedNumberScheduled",
+        "numberAvailable",
+        "numberUnavailable",
+        "collisionCount",
     ];
     let counts = counts.map(|name| field(name, [Nonnegative]));
     let nodes = |name, about, path| table::column(name, "integer", about).showing(Cell::Field(path));
@@ -32,7 +39,10 @@ pub(super) fn rules() -> Rules {
             "currentNumberScheduled": 0, "desiredNumberScheduled": 0, "numberMisscheduled": 0, "numberReady": 0,
         })),
         pod_template: Some("/spec/template"),
-        defaults: vec![default("spec.revisionHistoryLimit", 10), default_zero("spec.updateStrategy.type", "RollingUpdate")],
+        defaults: vec![
+            default("spec.revisionHistoryLimit", 10),
+            default_zero("spec.updateStrategy.type", "RollingUpdate"),
+        ],
         fields: vec![
             field("spec.selector", [ImmutableAs(LABEL_SELECTOR)]),
             field("spec", [Code(check_pods)]),
@@ -73,7 +83,12 @@ impl Strategy for DaemonSetStrategy {
         }
     }
 
-    fn prepare_update(&self, _context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let has_changed = !same(&object["spec"]["template"], &old["spec"]["template"]);
         set_template_generation(object, template_generation(old).saturating_add(has_changed.into()));
         Ok(())
@@ -109,7 +124,11 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
     match text(strategy, "type") {
         "OnDelete" => {}
         "RollingUpdate" => check_rolling(&strategy["rollingUpdate"], &path.child("rollingUpdate"), causes),
-        _ => causes.not_supported(path, shown("apps.v1.DaemonSetUpdateStrategy", strategy), &["RollingUpdate", "OnDelete"]),
+        _ => causes.not_supported(
+            path,
+            shown("apps.v1.DaemonSetUpdateStrategy", strategy),
+            &["RollingUpdate", "OnDelete"],
+        ),
     }
 }
 
@@ -121,6 +140,10 @@ fn check_rolling(rolling: &Value, path: &FieldPath, causes: &mut Causes) {
     match (amount(&rolling["maxUnavailable"]), amount(&rolling["maxSurge"])) {
         (0, 0) => causes.required(&path.child("maxUnavailable"), "cannot be 0 when maxSurge is 0"),
         (0, _) | (_, 0) => {}
-        _ => causes.invalid(&path.child("maxSurge"), rolling["maxSurge"].clone(), "may not be set when maxUnavailable is non-zero"),
+        _ => causes.invalid(
+            &path.child("maxSurge"),
+            rolling["maxSurge"].clone(),
+            "may not be set when maxUnavailable is non-zero",
+        ),
     }
 }

@@ -18,7 +18,7 @@ use crate::validation::label::LABEL_SELECTOR;
 struct DeploymentStrategy;
 
 pub(super) const READY: Column = table::column("Ready", "string", "Number of the pod with ready state")
-        .showing(Cell::Computed(|object, _| ready(object)));
+    .showing(Cell::Computed(|object, _| ready(object)));
 
 const COLUMNS: &[Column] = &[
     table::NAME,

@@ -98,7 +98,11 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
             let rolling = shown("apps.v1.RollingUpdateStatefulSetStrategy", rolling);
             causes.invalid(&at, rolling, "only allowed for updateStrategy 'RollingUpdate'");
         }
-        _ => causes.invalid(path, shown("apps.v1.StatefulSetUpdateStrategy", strategy), "must be 'RollingUpdate' or 'OnDelete'"),
+        _ => causes.invalid(
+            path,
+            shown("apps.v1.StatefulSetUpdateStrategy", strategy),
+            "must be 'RollingUpdate' or 'OnDelete'",
+        ),
     }
 }
 

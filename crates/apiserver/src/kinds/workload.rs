@@ -23,7 +23,8 @@ pub(super) fn check_selector(spec: &Value, kind: &str, path: &FieldPath, causes:
 /// Checks that the selector selects the template. An absent selector selects nothing.
 pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let template = &spec["template"];
-    if LabelSelector::of_workload(&spec["selector"]).is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels)) {
+    if LabelSelector::of_workload(&spec["selector"]).is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels))
+    {
         let why = "`selector` does not match template `labels`";
         causes.invalid(&path.child("template.metadata.labels"), template["metadata"]["labels"].clone(), why);
     }

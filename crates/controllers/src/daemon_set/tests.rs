@@ -22,7 +22,8 @@ fn pods(h: &Harness) -> String {
 }
 
 fn pod_on(h: &Harness, name: &str) -> String {
-    let found = h.show(&PODS, |pod| if node(pod) == name { pod["metadata"]["name"].to_string() } else { String::new() });
+    let found =
+        h.show(&PODS, |pod| if node(pod) == name { pod["metadata"]["name"].to_string() } else { String::new() });
     format!("pod/{}", found.trim())
 }
 
@@ -36,13 +37,17 @@ fn pods_follow_the_nodes_that_come_and_go() {
     h.world.remove("node/a");
     h.change("node/d");
     assert_eq!(pods(&h), "b:v1 c:v1 d:v1");
-    assert_eq!(h.status("ds/d", "desiredNumberScheduled currentNumberScheduled numberReady numberUnavailable"), "3 3 2 1");
+    assert_eq!(
+        h.status("ds/d", "desiredNumberScheduled currentNumberScheduled numberReady numberUnavailable"),
+        "3 3 2 1"
+    );
 }
 
 #[test]
 fn pods_follow_the_labels_of_nodes() {
     let terms = json!([{"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}]);
-    let affinity = format!("affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms={terms}");
+    let affinity =
+        format!("affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms={terms}");
     for demand in ["nodeSelector.disk=ssd", &affinity] {
         let mut h = running(&format!("spec.template.spec.{demand}"));
         h.change("node/b label=disk:ssd");
@@ -122,6 +127,9 @@ fn a_clients_copy_of_a_revision_stays_and_the_numbers_go_on_from_it() {
 
 #[test]
 fn a_set_creates_no_pod_that_its_selector_excludes() {
-    let h = running(&format!("spec.selector.matchExpressions={}", json!([{"key": REVISION_LABEL, "operator": "DoesNotExist"}])));
+    let h = running(&format!(
+        "spec.selector.matchExpressions={}",
+        json!([{"key": REVISION_LABEL, "operator": "DoesNotExist"}])
+    ));
     assert_eq!((pods(&h).as_str(), h.world.names(&CONTROLLER_REVISIONS).len()), ("", 1));
 }

@@ -14,7 +14,9 @@ pub(super) fn fenceposts(deployment: &Value, replicas: i64) -> (i64, i64) {
         return (0, 0);
     }
     let rolling = &strategy["rollingUpdate"];
-    let pods = |name: &str, up| share(&rolling[name], replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0);
+    let pods = |name: &str, up| {
+        share(&rolling[name], replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0)
+    };
     let (surge, unavailable) = (pods("maxSurge", true), pods("maxUnavailable", false));
     if surge == 0 && unavailable == 0 { (0, 1) } else { (surge, unavailable) }
 }

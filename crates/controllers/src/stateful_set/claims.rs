@@ -74,7 +74,9 @@ impl Ordinals<'_> {
     fn owner(&self, ordinal: i64) -> Option<(&Object, Gvk)> {
         let policy = &self.spec["persistentVolumeClaimRetentionPolicy"];
         match self.pods.get(&ordinal) {
-            Some(entry) if policy["whenScaled"] == "Delete" && !self.wanted.contains(&ordinal) => Some((&*entry.object, POD)),
+            Some(entry) if policy["whenScaled"] == "Delete" && !self.wanted.contains(&ordinal) => {
+                Some((&*entry.object, POD))
+            }
             _ => (policy["whenDeleted"] == "Delete").then_some((self.round.set.object, STATEFUL_SET)),
         }
     }

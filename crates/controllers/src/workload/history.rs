@@ -67,7 +67,8 @@ impl History {
         for object in view.list(&CONTROLLER_REVISIONS, Some(&set.object.key().namespace)) {
             match object.metadata().controller() {
                 Some(owner) if Some(&owner.uid) == set.object.metadata().uid.as_ref() => {
-                    revisions.extend(value_of(view, object).map(|value| Revision { object: Arc::clone(object), value }));
+                    revisions
+                        .extend(value_of(view, object).map(|value| Revision { object: Arc::clone(object), value }));
                 }
                 None if adoptions.len() < BATCH_MAX && selector.matches(&object.metadata().labels) => {
                     adoptions.push(set.set_owned(object, true));

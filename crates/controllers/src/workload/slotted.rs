@@ -78,7 +78,8 @@ impl Slotted {
         decide: impl FnOnce(&Round<'_>, &mut Batches, &mut Vec<Action>) -> Value,
     ) -> Outcome {
         let Context { view, now } = context;
-        let Some((object, value)) = read(view, key).filter(|(set, _)| set.metadata().deletion_timestamp.is_none()) else {
+        let Some((object, value)) = read(view, key).filter(|(set, _)| set.metadata().deletion_timestamp.is_none())
+        else {
             self.forget(key);
             return Outcome::default();
         };
@@ -104,7 +105,8 @@ impl Slotted {
             if let Some((wait, _)) = hold.note(now, &object, std::slice::from_ref(entry)) {
                 waits.push(wait);
             } else {
-                let message = format!("Replacing pod {}: its phase is {}", entry.object.key().name, entry.pod.status.phase);
+                let message =
+                    format!("Replacing pod {}: its phase is {}", entry.object.key().name, entry.pod.status.phase);
                 events.push(set.event(EventType::Warning, kind.failed_reason, message));
                 ended.push(entry.clone());
             }
@@ -115,7 +117,8 @@ impl Slotted {
         let mut status = decide(&round, &mut progress.batches, &mut changes);
         status["observedGeneration"] = object.metadata().generation.into();
         let used = round.pods.iter().map(|entry| label(&entry.object, REVISION_LABEL));
-        let pruned = round.history.prune(&value, &used.chain([text(&status["currentRevision"])]).collect(), kind.label_of);
+        let pruned =
+            round.history.prune(&value, &used.chain([text(&status["currentRevision"])]).collect(), kind.label_of);
         let rest = if changes.is_empty() {
             progress.batches.start_over();
             REST_PER_POD * round.pods.len() as u32

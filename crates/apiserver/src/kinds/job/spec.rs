@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api::indexes::Indexes;
 use coracle_api::LabelSelector;
+use coracle_api::indexes::Indexes;
 use serde_json::Value;
 
 use super::{LABELS, holds, number};
@@ -49,9 +49,7 @@ pub(super) fn fields() -> Vec<FieldRule> {
 
 fn spec() -> Vec<FieldRule> {
     let mut rules = template_fields();
-    rules.extend([        field("selector", [Required, Code(check_selector)]),
-        field("", [Code(check_selects)]),
-]);
+    rules.extend([field("selector", [Required, Code(check_selector)]), field("", [Code(check_selects)])]);
     rules
 }
 
