@@ -75,6 +75,8 @@ impl Strategy for StatefulSetStrategy {
             && let Some(rolling) = present_mut(strategy, "rollingUpdate")
         {
             value::default(rolling, "partition", 0);
+            // Its feature gate is off in Kubernetes 1.36.
+            set(rolling, "maxUnavailable", Value::Null);
         }
     }
 

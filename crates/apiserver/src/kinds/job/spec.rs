@@ -137,7 +137,7 @@ fn check_mode(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if has("maxFailedIndexes") && !has("backoffLimitPerIndex") {
         causes.required(&path.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified");
     }
-    if matches!(text(spec, "completionMode"), "" | "NonIndexed") {
+    if spec["completionMode"] == "NonIndexed" || !has("completionMode") {
         for name in ["backoffLimitPerIndex", "maxFailedIndexes"].into_iter().filter(|name| has(name)) {
             causes.invalid(&path.child(name), number(spec, name), NEEDS_INDEXES);
         }
