@@ -1,6 +1,6 @@
-//! The documents match the repository: limits equal their constants, and the entry pages stay short.
+//! The documents match the repository: limits equal their constants, links have targets, and the entry pages stay short.
 
-use crate::tidy::read;
+use crate::tidy::{files, read, root};
 
 /// The factor from a unit to bytes or milliseconds. Any other word counts single items.
 fn factor(unit: &str) -> u64 {
@@ -65,6 +65,36 @@ fn the_documented_limits_equal_their_constants() {
     }
     assert!(wrong.is_empty(), "docs/limits.md differs from the code:\n{}", wrong.join("\n"));
     assert!(compared > 200, "the test found only {compared} constants");
+}
+
+/// The anchor of a heading, by GitHub's rule.
+fn anchor(heading: &str) -> String {
+    let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    words.chars().filter(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_')).collect()
+}
+
+#[test]
+fn every_link_leads_to_a_file_and_a_heading() {
+    let mut broken = Vec::new();
+    for page in files("md") {
+        let prose: String = read(&page).split("```").step_by(2).collect();
+        let links = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
+            let own = root().join(&page);
+            let target = if file.is_empty() { own } else { own.with_file_name(file) };
+            let found = if heading.is_empty() {
+                target.exists()
+            } else {
+                let text = std::fs::read_to_string(target).unwrap_or_default();
+                text.lines().any(|line| line.starts_with('#') && anchor(line) == heading)
+            };
+            if !found {
+                broken.push(format!("{page}: {link}"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "links without a target:\n{}", broken.join("\n"));
 }
 
 #[test]
