@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! path /apis/coordination.k8s.io/v1/namespaces/$NS/leases
-//! body {..}                        what most cases change
-//! answer {..}                      what most answers are like
+//! body {..}                        the body that most cases change
+//! answer {..}                      the answer that most cases resemble
 //!
 //! >>> with spec.leaseDurationSeconds=0
 //! /spec/leaseDurationSeconds 0     a change of the body
