@@ -80,7 +80,7 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
                 }
                 "Pod" if is_pod => messages.extend(violations(item, &resources_of_pod(spec))),
                 CLAIM if is_claim => {
-                    messages.extend(violations(item, &json!({"requests": spec["resources"]["requests"]})))
+                    messages.extend(violations(item, &json!({"requests": spec["resources"]["requests"]})));
                 }
                 _ => {}
             }

@@ -114,7 +114,7 @@ impl Process {
 
 fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error> {
     let escaped = |text: &str| -> String {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._*".contains(&byte);
         text.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
     };
     let query: Vec<_> = request.query.iter().map(|(name, value)| format!("{name}={}", escaped(value))).collect();
@@ -126,13 +126,6 @@ fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error
         .body(if let Body::Value(value) = &request.body { value.to_string().into() } else { bytes::Bytes::new() })?;
     name_user(sent.headers_mut(), &request.user)?;
     Ok(sent)
-}
-
-fn escaped(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._*".contains(&byte);
-    text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
 }
 
 async fn call(process: &Process, call: &WebhookCall) -> WebhookOutcome {

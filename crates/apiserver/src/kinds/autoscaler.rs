@@ -198,10 +198,10 @@ fn check_sources(metric: &Value, path: &FieldPath, causes: &mut Causes) {
                 causes.forbidden(&at("averageValue"), "may not set both a target raw value and a target utilization");
             }
             ("pods", [_, false, _]) => {
-                causes.required(&at("averageValue"), "must specify a positive target averageValue")
+                causes.required(&at("averageValue"), "must specify a positive target averageValue");
             }
             ("object", [false, false, _]) => {
-                causes.required(&at("averageValue"), "must set either a target value or averageValue")
+                causes.required(&at("averageValue"), "must set either a target value or averageValue");
             }
             ("external", [false, false, _]) => {
                 causes.required(&at("averageValue"), "must set either a target value for metric or a per-pod target");

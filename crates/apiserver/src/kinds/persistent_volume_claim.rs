@@ -94,7 +94,7 @@ fn align_sources(spec: &mut Value) {
         _ if source.is_null() => set(spec, "dataSource", reference),
         _ if !reference.is_null() => {}
         ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot") => {
-            set(spec, "dataSourceRef", source)
+            set(spec, "dataSourceRef", source);
         }
         _ => set(spec, "dataSource", Value::Null),
     }
