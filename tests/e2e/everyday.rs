@@ -38,7 +38,7 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     assert!(coracle("run web.wasm --name kubernetes").fails().contains("service/kubernetes exists"));
 
     user.import("broken:1", &Guest::new().print("no database\n").exit(2).wat());
-    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {restartPolicy: Never,
+    let pod = "---\n{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {restartPolicy: Never,
         containers: [{name: c, image: 'broken:1'}]}}";
     user.write("pod.yaml", pod);
     user.kubectl("apply -f pod.yaml");

@@ -38,8 +38,8 @@ fn kubectl_finds_the_patch_operation_of_a_kind() {
 fn every_persisted_kind_of_every_document_can_be_validated_by_the_server() {
     let registry = Registry::builtin();
     for resource in registry.resources().filter(|resource| resource.has_verb("patch")) {
-        let group = resource.gvk.group_version.group.to_string();
-        let document = of(group.leak());
+        let bytes = document(&registry, &resource.gvk.group_version, "v1.36.1", &no_descriptions);
+        let document: Value = serde_json::from_slice(&bytes).unwrap();
         let wanted = group_version_kind(&[
             resource.gvk.group_version.group.to_string(),
             resource.gvk.group_version.version.to_string(),
