@@ -558,7 +558,7 @@ impl Harness {
     }
 
     pub(super) fn starts(&self) -> usize {
-        self.timeline.iter().filter(|line| line.ends_with("starts")).count()
+        self.timeline.iter().filter(|line| line.ends_with(" starts")).count()
     }
 
     pub(super) fn env(&self, container: &str) -> Vec<String> {
