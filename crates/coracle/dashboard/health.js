@@ -17,7 +17,7 @@ function pod(object, cells) {
   if (condition(object, 'Ready') === 'True') return state('good', text);
   if (condition(object, 'PodScheduled') === 'False' && text === 'Pending') return state('bad', 'Unschedulable');
   if (text === 'Running') return state('wait', 'Not ready');
-  return state(/^(Pending|SchedulingGated|ContainerCreating|PodInitializing|Init:\d)/.test(text) ? 'wait' : 'bad', text);
+  return state(/^(Pending|SchedulingGated|ContainerCreating|PodInitializing|(Init:)?Compiling|Init:\d)/.test(text) ? 'wait' : 'bad', text);
 }
 
 function workload(object) {

@@ -92,7 +92,7 @@ impl Container<'_> {
             "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" | "PostStartHookError" => {
                 self.cannot_start(said)
             }
-            "ContainerCreating" | "PodInitializing" if waiting["message"].is_string() => {
+            "Compiling" | "ContainerCreating" | "PodInitializing" if waiting["message"].is_string() => {
                 Finding::waiting(format!("Container {name} is starting: {said}."))
             }
             "ContainerCreating" | "PodInitializing" | "" => {

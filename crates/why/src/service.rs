@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use coracle_api::LabelSelector;
-use coracle_api::resources::{ENDPOINT_SLICES, PODS};
+use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, PODS};
 use serde_json::Value;
 
 use crate::finding::Finding;
 use crate::sight::whole;
 use crate::value::{counted, items, message, name, namespace, pairs, scope, target, text};
-use crate::{Sight, container, pod};
+use crate::{Sight, container, pod, workload};
 
 /// How many ready pods show the ports behind a Service.
 const SAMPLE_MAX: usize = 16;
@@ -34,14 +34,7 @@ pub(crate) fn find(sight: &Sight<'_>, service: &Value) -> Finding {
             Some(finding) => {
                 finding.detail(format!("The Service selects {}, and none is well.", counted(pods.len(), "pod")))
             }
-            None => Finding::failing(format!(
-                "No pod has the labels {} that the Service selects.",
-                pairs(&spec["selector"])
-            ))
-            .run(
-                "Compare the selector with the labels of the pods.",
-                format!("kubectl get pods{} --show-labels", scope(service)),
-            ),
+            None => without_pods(sight, service),
         };
     }
     let sample: Vec<Value> = ready.iter().take(SAMPLE_MAX).map(|pod| whole(pod)).collect();
@@ -51,6 +44,27 @@ pub(crate) fn find(sight: &Sight<'_>, service: &Value) -> Finding {
         let warning = sight.warning(service).map(|event| format!("Its last warning was: {}.", message(&event)));
         other.into_iter().chain(warning).fold(finding, Finding::detail)
     })
+}
+
+/// The selector is wrong, unless it fits a Deployment that has scaled to zero.
+fn without_pods(sight: &Sight<'_>, service: &Value) -> Finding {
+    let selector = &service["spec"]["selector"];
+    let is_selected = |deployment: &Value| {
+        let labels = &deployment["spec"]["template"]["metadata"]["labels"];
+        selector.as_object().into_iter().flatten().all(|(key, value)| labels[key] == *value)
+    };
+    // A client of a headless Service starts no pod.
+    if service["spec"]["clusterIP"] != "None" {
+        let deployments = sight.list(DEPLOYMENTS, namespace(service)).unwrap_or_default();
+        let mut fitting = deployments.iter().map(|deployment| whole(deployment)).filter(is_selected);
+        if let Some(finding) = fitting.find_map(|deployment| workload::scaled_to_zero(&deployment)) {
+            return finding;
+        }
+    }
+    Finding::failing(format!("No pod has the labels {} that the Service selects.", pairs(selector))).run(
+        "Compare the selector with the labels of the pods.",
+        format!("kubectl get pods{} --show-labels", scope(service)),
+    )
 }
 
 /// A program may listen on a port that its pod does not declare. So a number is suspect only where the pods declare others and no port fits.

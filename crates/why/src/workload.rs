@@ -2,6 +2,7 @@
 
 use coracle_api::Fields;
 use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
+use coracle_api::scale_to_zero::ANNOTATION;
 use serde_json::Value;
 
 use crate::finding::{Finding, Weight};
@@ -47,7 +48,8 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: &Value) -> Finding {
         (worst, _) if is_complete => {
             let leaving = worst.filter(|finding| finding.weight == Weight::Lingering);
             let leaving = leaving.map(|finding| format!("An old pod is still there: {}", finding.cause));
-            return leaving.into_iter().fold(Finding::healthy(tally), Finding::detail);
+            let healthy = scaled_to_zero(workload).unwrap_or_else(|| Finding::healthy(tally));
+            return leaving.into_iter().fold(healthy, Finding::detail);
         }
         (_, Some(finding)) | (Some(finding), None) => finding,
         _ if spec["paused"] == true => Finding::waiting("The rollout is paused.")
@@ -58,6 +60,17 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: &Value) -> Finding {
         _ => Finding::waiting("The rollout is under way."),
     };
     finding.detail(tally)
+}
+
+/// A Deployment that has no replicas until a client calls it.
+pub(crate) fn scaled_to_zero(workload: &Value) -> Option<Finding> {
+    let is_annotated = workload["kind"] == "Deployment" && workload["metadata"]["annotations"][ANNOTATION].is_string();
+    (is_annotated && workload["spec"]["replicas"] == 0).then(|| {
+        Finding::healthy(format!(
+            "Deployment {} has scaled to zero, and the next connection starts it.",
+            name(workload)
+        ))
+    })
 }
 
 /// The API server refuses the pods or Jobs of a workload: a quota, a policy, a missing ServiceAccount.

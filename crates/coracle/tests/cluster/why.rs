@@ -21,6 +21,8 @@ const IDLE: &[u8] = br#"(module
     (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1) (data (i32.const 16) "\01") (data (i32.const 30) "\01")
     (func (export "_start") (drop (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)))))"#;
+/// The required fields of a claim's spec.
+const CLAIM: &str = "accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}";
 
 fn builder() -> ClusterBuilder {
     Cluster::builder().clock(ClusterClock::Virtual).seed(7)
@@ -89,9 +91,9 @@ fn fails(explanation: &Explanation, cause: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn a_wrong_image_is_named_with_the_rollout_that_brought_it() {
-    let cluster =
-        builder().fake_nodes(1).script("web:2", Script::pull_error("web:2: not found")).start().await.unwrap();
-    for kind in ["Deployment"] {
+    for kind in ["Deployment", "StatefulSet", "DaemonSet"] {
+        let cluster =
+            builder().fake_nodes(1).script("web:2", Script::pull_error("web:2: not found")).start().await.unwrap();
         plant(&cluster, &workload(kind, &spec("image: 'web:1'", ""), "")).await;
         assert_eq!(why(&cluster, kind).await.cause, format!("The {kind} wants 1 pod: 1 available, 1 up to date."));
         plant(&cluster, &workload(kind, &spec("image: 'web:2'", ""), "")).await;
@@ -161,6 +163,41 @@ async fn a_missing_claim_is_named() {
         "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]",
     );
     fails(&found.await, "The pod needs the PersistentVolumeClaim data, which does not exist.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_with_a_missing_class_explains_itself_and_its_stateful_set() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    let claims =
+        format!("volumeClaimTemplates: [{{metadata: {{name: data}}, spec: {{storageClassName: fast, {CLAIM}}}}}]");
+    plant(&cluster, &workload("StatefulSet", &spec("image: 'web:1'", ""), &claims)).await;
+    let cause = "Claim data-web-0 needs the StorageClass fast, which does not exist.";
+    fails(&ask(&cluster, None, "why?kind=pvc&name=data-web-0").await.unwrap(), cause);
+    fails(&why(&cluster, "sts").await, cause);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_without_a_pod_waits_for_one() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    plant(&cluster, &object("PersistentVolumeClaim", &format!("spec: {{{CLAIM}}}"))).await;
+    let found = why(&cluster, "pvc").await;
+    let cause = "Claim web gets its volume when the scheduler places a pod that uses it.";
+    assert_eq!((found.verdict, &*found.cause), (Verdict::Waiting, cause));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deployment_that_has_scaled_to_zero_and_its_service_are_healthy() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    let deployment = workload("Deployment", &spec("image: 'web:1'", ""), "replicas: 0")
+        .replace("name: web", "name: web, annotations: {coracle.dev/scale-to-zero: 5s}");
+    plant(&cluster, &(deployment + &object("Service", "spec: {selector: {app: web}, ports: [{port: 80}]}"))).await;
+    for kind in ["deploy", "svc"] {
+        let found = why(&cluster, kind).await;
+        let cause = "Deployment web has scaled to zero, and the next connection starts it.";
+        assert_eq!((found.verdict, &*found.cause), (Verdict::Healthy, cause));
+    }
+    plant(&cluster, &object("Service", "spec: {selector: {app: wbe}, ports: [{port: 80}]}")).await;
+    fails(&why(&cluster, "svc").await, "No pod has the labels app=wbe that the Service selects.");
 }
 
 #[tokio::test(start_paused = true)]
