@@ -317,7 +317,7 @@ impl Apply<'_> {
         prune::prune(self.schema, self.spec, object, &previous.fields, &owned)
     }
 
-    /// `kubectl` takes over what its client-side apply left, as long as nobody changed it since.
+    /// `kubectl` takes over the fields of its client-side apply, unless another manager has changed them.
     fn retry_for_kubectl(&self, conflicts: Vec<Conflict>, versions: &mut dyn Versions) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         if options.manager != last_applied::KUBECTL {

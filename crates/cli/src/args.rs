@@ -113,7 +113,7 @@ pub(crate) struct Up {
     /// The name of this member and its node, instead of the machine's; it is kept
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Notice within 0.35 s instead of 1.2 s that nobody leads: for members on one wired network, the same on all of them
+    /// Notice a lost leader within 0.35 s instead of 1.2 s; set it on all members of a wired network
     #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
     /// The feature level that the program understands.
@@ -316,7 +316,7 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         which: Which,
     },
-    /// Take a token back: who joined by it stays
+    /// Revoke a token; the members that joined with it stay
     #[command(alias = "delete")]
     Revoke {
         /// The token, or its id
@@ -518,8 +518,8 @@ pub(crate) enum SnapshotCommand {
     /// Save a backup of the running cluster
     ///
     /// The file holds every object, Secrets included, and the cluster's own keys. It is sealed: with the key to the cluster's data
-    /// (`up` keeps it in the configuration directory, `coracle/keys`), or with a passphrase. Without that key, or the passphrase, nobody
-    /// can restore it: keep a copy of the key elsewhere than the backup.
+    /// (`up` keeps it in the configuration directory, `coracle/keys`), or with a passphrase. A restore needs that key or the passphrase.
+    /// Keep a copy of the key apart from the backup.
     Save {
         /// The file to write
         file: PathBuf,

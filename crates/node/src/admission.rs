@@ -129,8 +129,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Whether a resource is none of Kubernetes' own, so that a node may not know of it: then others manage it, or nobody does, and the node
-/// takes the pod.
+/// Whether a resource is an extended one. A node admits a pod that requests an extended resource unknown to the node.
 pub(crate) fn is_extended(resource: &str) -> bool {
     resource.split_once('/').is_some_and(|(domain, _)| !domain.ends_with("kubernetes.io"))
 }

@@ -76,7 +76,7 @@ pub(crate) struct Worker {
     waits: AtomicBool,
     /// The instance trapped or was ended from outside.
     has_failed: AtomicBool,
-    /// Nobody waits for what it still does.
+    /// Signals that no client waits for the instance's remaining work.
     abandoned: Notify,
 }
 

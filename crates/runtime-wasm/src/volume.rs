@@ -103,7 +103,7 @@ impl PodDir {
         self.0.join("volumes")
     }
 
-    /// Volumes whose files come from the cluster: guests only read them, whatever the mount says.
+    /// Volumes whose files come from the cluster: guests only read them, even through a writable mount.
     pub(crate) fn given(&self) -> PathBuf {
         self.0.join("files")
     }

@@ -158,7 +158,7 @@ impl Builder {
             let mut config = NodeConfig::new(format!("node-{index}"));
             config.capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
             config.pretends_volumes = is_scripted;
-            // Nobody can attach to what is simulated.
+            // A client cannot attach to a simulated container.
             config.runtimes.values_mut().for_each(|runtime| {
                 runtime.features.retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));
             });

@@ -48,7 +48,7 @@ const INVITATION_SECONDS: u64 = 24 * 3600;
 const INVITATION: &str = "invitation.token";
 /// How often the connections to the other members are looked at.
 const ATTENDANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it is looked who the members are.
+/// How often `up` reads the list of members.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(up: Up) -> Result<()> {

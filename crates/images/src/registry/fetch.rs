@@ -155,7 +155,7 @@ impl Fetcher {
                 reference.repository()
             )),
             Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
-            // Whoever is without a network has another way.
+            // A user without a network can import the image.
             Failure::Broken(why) => {
                 let registry = reference.registry();
                 let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
