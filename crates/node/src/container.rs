@@ -240,6 +240,12 @@ impl Container {
     /// The runtime saw it listen.
     pub(crate) fn is_listening(&mut self, id: &ContainerId) {
         if self.is_alive() && self.instance == Some(id.instance) {
+            // The first probe often precedes the listener. A kubelet also probes an unready container outside its period.
+            if !self.listens && !self.ready {
+                for prober in self.probers.iter_mut().filter(|prober| prober.kind == ProbeKind::Readiness) {
+                    prober.skip_period();
+                }
+            }
             self.listens = true;
             self.ready |= self.ready_at.take().is_some();
         }

@@ -49,6 +49,8 @@ pub(crate) struct Prober {
     period: Duration,
     success_threshold: u32,
     failure_threshold: u32,
+    /// The end of the initial delay.
+    earliest: Option<Instant>,
     next: Option<Instant>,
     in_flight: Option<ProbeId>,
     streak: (Verdict, u32),
@@ -67,6 +69,7 @@ impl Prober {
             period: Duration::from_secs(at_least_one(probe.period_seconds, 10).into()),
             success_threshold: at_least_one(probe.success_threshold, 1),
             failure_threshold: at_least_one(probe.failure_threshold, 3),
+            earliest: None,
             next: None,
             in_flight: None,
             streak: (Verdict::Failed, 0),
@@ -77,7 +80,13 @@ impl Prober {
     pub(crate) fn begin(&mut self, ran: Duration, now: Instant) {
         self.streak = (Verdict::Failed, 0);
         self.in_flight = None;
-        self.next = Some(now + self.initial_delay.saturating_sub(ran));
+        self.earliest = Some(now + self.initial_delay.saturating_sub(ran));
+        self.next = self.earliest;
+    }
+
+    /// Skips the rest of the current period. The initial delay still holds, and an ended prober stays ended.
+    pub(crate) fn skip_period(&mut self) {
+        self.next = self.next.and(self.earliest);
     }
 
     /// No more probing until [`Self::begin`].

@@ -33,6 +33,20 @@ fn a_container_without_a_probe_is_ready_after_a_second_or_when_its_runtime_sees_
 }
 
 #[test]
+fn a_readiness_probe_runs_as_soon_as_the_container_listens_but_keeps_its_initial_delay() {
+    let mut h = Harness::new();
+    h.script("img", Script::ready_after(secs(2)));
+    for (name, delay) in [("prompt", 0), ("delayed", 5)] {
+        let mut pod = pod(name);
+        pod["spec"]["containers"][0]["readinessProbe"] =
+            json!({"tcpSocket": {"port": 80}, "initialDelaySeconds": delay, "periodSeconds": 60});
+        h.apply(pod);
+    }
+    h.advance(secs(10));
+    assert_eq!(h.readiness(), ["+2s prompt True", "+5s delayed True"]);
+}
+
+#[test]
 fn a_container_that_crashes_at_once_is_never_ready() {
     let mut h = Harness::new();
     h.script("img", Script::exits(Duration::from_millis(900), 1));
