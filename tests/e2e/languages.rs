@@ -77,6 +77,8 @@ fn a_program_in_python_says_that_it_compiles_and_is_served() {
     launch(&cluster, "python", "python/app.py");
     let waits = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling";
     cluster.wait("the pod says why it waits", &format!("{PODS}/python"), waits);
+    let why = cluster.kubectl("get --raw /coracle/v1/why?kind=pod&name=python");
+    assert!(!why.contains("The cause is unknown"), "{why}");
     check_served(&cluster, "python", "Python");
     let events = cluster.kubectl("get events --field-selector reason=Compiling -o jsonpath={.items[*].message}");
     assert!(events.starts_with("Compiling image \"test/python:v1\" ("), "{events}");
