@@ -40,7 +40,7 @@ fn one_command_brings_the_example_up_and_another_down_and_all_comes_back() {
     cluster.start(&[]);
     comes_back(&cluster, &before);
     let down = cluster.coracle(&["down", "--data-dir", "data", "--kubeconfig", "kubeconfig"]).ok();
-    assert_eq!(down, "The cluster is stopped.\n");
+    assert_eq!(down, "Coracle has stopped on this machine.\n");
     assert_eq!(cluster.ended().code(), Some(0));
     let kubeconfig = fs::read_to_string(cluster.kubeconfig()).expect("the kubeconfig stays");
     assert!(!kubeconfig.contains("coracle"), "{kubeconfig}");
@@ -182,7 +182,7 @@ fn a_kubeconfig_keeps_what_else_is_in_it() {
     cluster.kubectl("config use-context coracle");
     fake_nodes_run_pods(&cluster);
     let down = cluster.coracle(&["down"]).ok();
-    assert_eq!(down, "The cluster is stopped.\n");
+    assert_eq!(down, "Coracle has stopped on this machine.\n");
     assert_eq!(cluster.ended().code(), Some(0));
     assert_eq!(cluster.kubectl("config get-contexts -o name"), "work\n");
 }

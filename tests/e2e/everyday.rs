@@ -58,5 +58,5 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     let mut bash = Command::new("bash");
     bash.args(["-c", script]).arg(program(user.directory()).get_program()).env("KUBECONFIG", user.kubeconfig());
     assert_eq!(finish(bash).ok(), "deploy/web\n");
-    assert_eq!(coracle("down").ok(), "The cluster is stopped.\n");
+    assert_eq!(coracle("down").ok(), "Coracle has stopped on this machine.\n");
 }

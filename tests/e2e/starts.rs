@@ -109,7 +109,7 @@ fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
     std::os::unix::fs::symlink(cluster.data_dir(), usual.join("coracle")).expect("a link is made");
     cluster.write("kubeconfig", "apiVersion: v1\nkind: Config\n");
     assert!(cluster.coracle(&["members"]).ok().contains("leader"));
-    assert_eq!(cluster.coracle(&["down"]).ok(), "The cluster is stopped.\n");
+    assert_eq!(cluster.coracle(&["down"]).ok(), "Coracle has stopped on this machine.\n");
     assert!(cluster.ended().success());
 }
 

@@ -35,7 +35,7 @@ pub(crate) enum Command {
     Join(Join),
     /// Create, list and revoke the tokens that let machines join
     Token(Token),
-    /// Stop the cluster; its state is kept
+    /// Stop Coracle on this machine and keep its state
     Down(Down),
     /// Start the cluster with the machine, by systemd
     #[command(subcommand)]

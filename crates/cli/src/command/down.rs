@@ -46,7 +46,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     if let Some(context) = kubeconfig::context_of_owner(&path, &Owner::new(Some(&data_dir)))? {
         kubeconfig::remove(&path, &context)?;
     }
-    say(if running.is_some() { "The cluster is stopped." } else { "No cluster was running." });
+    say(if running.is_some() { "Coracle has stopped on this machine." } else { "No cluster was running." });
     if down.delete_data {
         delete(&data_dir).await?;
     }
