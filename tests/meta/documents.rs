@@ -25,7 +25,8 @@ fn documented(bound: &str) -> Vec<u64> {
 
 /// The value of a constant in a source file, or of a field in a struct expression.
 fn value(source: &str, name: &str) -> Option<u64> {
-    if let Some((_, rest)) = source.split_once(&format!("const {name}:")) {
+    // A constant in JavaScript has no type.
+    if let Some((_, rest)) = [':', ' '].iter().find_map(|next| source.split_once(&format!("const {name}{next}"))) {
         return evaluate(source, rest.split(['=', ';']).nth(1)?);
     }
     source.split(&format!(" {name}: ")).skip(1).find_map(|rest| evaluate(source, rest.split([',', '}']).next()?))
