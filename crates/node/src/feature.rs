@@ -1,7 +1,7 @@
 //! The pod fields that need a feature of the runtime. Each field has a decision, so the node ignores none.
 //!
 //! Each [`crate::runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no system calls and no files but its
-//! volumes. So every field that only removes rights holds by construction. The node refuses a field that needs a missing feature. The
+//! own. So every field that only removes rights holds by construction. The node refuses a field that needs a missing feature. The
 //! container then waits with `CreateContainerConfigError` and a message that names the field.
 //!
 //! | field | decision without features |
@@ -12,7 +12,8 @@
 //! | `shareProcessNamespace` | refused: [`RuntimeFeature::SharedProcesses`] |
 //! | `privileged`, `capabilities.add` (but `NET_BIND_SERVICE`: every port may be listened on; and `SYS_PTRACE`, which `kubectl debug` adds: there is no process to trace), `runAsUser: 0`, `procMount`, `sysctls` | refused: [`RuntimeFeature::Privileges`] |
 //! | `runAsNonRoot`, other `runAsUser`, `runAsGroup`, `supplementalGroups`, `fsGroup` and their policies | hold: guests see neither users nor groups, and read and write their volumes regardless |
-//! | `capabilities.drop`, `allowPrivilegeEscalation`, `readOnlyRootFilesystem` | hold: there are no capabilities and no root filesystem |
+//! | `capabilities.drop`, `allowPrivilegeEscalation` | hold: a guest has no capabilities |
+//! | `readOnlyRootFilesystem` | honoured |
 //! | `seccompProfile`, `appArmorProfile` | `RuntimeDefault` and `Unconfined` hold, `Localhost` is refused: [`RuntimeFeature::SecurityProfiles`] |
 //! | `seLinuxOptions` | refused: [`RuntimeFeature::SecurityProfiles`] |
 //! | `windowsOptions` | refused: [`RuntimeFeature::Windows`]; `spec.os` is checked at admission |
