@@ -73,7 +73,7 @@ pub struct Target {
 
 /// Whether a path asks for a request to be passed on, so that its body is not for the API server.
 pub fn is_proxy(path: &str) -> bool {
-    let mut parts = path.split('/').skip(1);
+    let mut parts = path.split('/').filter(|part| !part.is_empty());
     parts.next() == Some("api")
         && parts.nth(1) == Some("namespaces")
         && parts.nth(1).is_some_and(|resource| matches!(resource, "pods" | "services"))
@@ -138,7 +138,9 @@ pub(crate) fn relay(
 
 /// The path up to `proxy`, and the rest as it came: empty when not even a slash is there.
 fn split(path: &str) -> (&str, &str) {
-    path.split_at(path.match_indices('/').nth(OWN_PARTS).map_or(path.len(), |(at, _)| at))
+    // The router skips empty parts, so only a slash that ends a part counts.
+    let mut ends = path.match_indices('/').map(|(at, _)| at).filter(|&at| at > 0 && !path[..at].ends_with('/'));
+    path.split_at(ends.nth(OWN_PARTS - 1).unwrap_or(path.len()))
 }
 
 /// Relative links of a page need the slash: a browser is sent there.

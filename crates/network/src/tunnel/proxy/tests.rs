@@ -196,6 +196,13 @@ fn parts(path: &str) -> Parts {
 }
 
 #[test]
+fn doubled_slashes_count_as_the_router_counts_them() {
+    let own = "//api/v1//namespaces/shop/pods/web//proxy";
+    assert!(is_proxy(own));
+    assert_eq!(split(&format!("{own}//a")), (own, "//a"));
+}
+
+#[test]
 fn only_the_proxy_of_pods_and_services_gets_bodies() {
     assert!(is_proxy(PATH));
     assert!(is_proxy(POD));
