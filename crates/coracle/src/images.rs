@@ -232,7 +232,8 @@ mod wasm {
     #[cfg(feature = "docker")]
     fn docker_record(image: coracle_runtime_docker::DockerImage) -> ImageRecord {
         let coracle_runtime_docker::DockerImage { name, id, size, created, .. } = image;
-        let created = coracle_base::Timestamp::from_secs(created).rfc3339();
+        // The image's author chooses the date.
+        let created = coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
         ImageRecord { name, digest: id, size, created, runtime: "docker".into() }
     }
 

@@ -180,9 +180,10 @@ impl ResolvesServerCert for ServerCertificate {
     }
 }
 
-fn end_of(der: &[u8]) -> Option<Timestamp> {
+/// The end of a certificate's validity. A date after the year 2262 becomes the last [`Timestamp`].
+pub(crate) fn end_of(der: &[u8]) -> Option<Timestamp> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    Some(Timestamp::from_secs(certificate.validity().not_after.timestamp()))
+    Some(Timestamp::from_nanos(certificate.validity().not_after.timestamp().saturating_mul(1_000_000_000)))
 }
 
 fn server_certificate(authority: &Authority, addresses: &[IpAddr]) -> Result<CertifiedKey, Error> {
@@ -279,12 +280,6 @@ pub(crate) fn user_of(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     Some(UserInfo { name, groups, ..UserInfo::default() })
 }
 
-/// The end of a certificate's validity.
-pub(crate) fn valid_until(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    Some(Timestamp::from_nanos(certificate.validity().not_after.timestamp().saturating_mul(1_000_000_000)))
-}
-
 pub(crate) fn name(common: &str, organization: Option<&str>) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common);
@@ -323,6 +318,14 @@ mod tests {
     fn keys_are_exchanged_by_the_curve_that_costs_least() {
         let groups: Vec<_> = provider().kx_groups.iter().map(|group| group.name()).collect();
         assert_eq!((groups.len(), groups[0]), (3, NamedGroup::X25519));
+    }
+
+    #[test]
+    fn a_certificate_for_a_thousand_years_ends_at_the_last_timestamp() {
+        let mut params = CertificateParams::default();
+        (params.not_before, params.not_after) = validity(365_000);
+        let certificate = params.self_signed(&new_key().unwrap()).unwrap();
+        assert_eq!(end_of(certificate.der()), Some(Timestamp::from_nanos(i64::MAX)));
     }
 
     #[test]

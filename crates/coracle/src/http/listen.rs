@@ -112,7 +112,7 @@ async fn connection(process: &Process, doors: Doors, (stream, from): (TcpStream,
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let user = certificate.and_then(|certificate| {
-        Some(Certified { user: crate::tls::user_of(certificate)?, expires: crate::tls::valid_until(certificate)? })
+        Some(Certified { user: crate::tls::user_of(certificate)?, expires: crate::tls::end_of(certificate)? })
     });
     let (movement, stall) = (Arc::new(Movement::default()), process.access.requests.limits().stall);
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
