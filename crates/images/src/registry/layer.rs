@@ -1,5 +1,6 @@
 //! Layers: streamed into files, gone on with where a connection broke, verified; and the one file of an image that is wanted.
 
+use std::cell::Cell;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 use super::artifact::Refusal;
 use super::error::chain;
 use super::fetch::{Stopped, check_size};
+use super::unpack::{HEADER_BYTES_MAX, Metered};
 use super::visitor::Visitor;
 use super::zstd::Frames;
 use crate::digest::digest_of;
@@ -159,19 +161,28 @@ pub(super) async fn file_of(layer: NamedTempFile, path: &str, dir: &Path) -> Res
 fn find(layer: NamedTempFile, path: &str, dir: &Path) -> Result<Option<NamedTempFile>, Stopped> {
     let failed = |error: std::io::Error| Stopped::Failed(format!("its layer cannot be unpacked: {error}"));
     let reader = decompressed(layer.as_file()).map_err(failed)?;
-    let mut archive = tar::Archive::new(reader.take(UNPACKED_MAX));
+    let (allowance, mut skipped) = (Cell::new(HEADER_BYTES_MAX), 0_u64);
+    let mut archive = tar::Archive::new(Metered { inner: Box::new(reader.take(UNPACKED_MAX)), allowance: &allowance });
     let removed = match path.rsplit_once('/') {
         Some((folder, name)) => format!("{folder}/.wh.{name}"),
         None => format!(".wh.{path}"),
     };
     for entry in archive.entries().map_err(failed)? {
-        let entry = entry.map_err(failed)?;
+        let mut entry = entry.map_err(failed)?;
+        allowance.set(entry.size());
         let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches(['.', '/']).to_owned();
         if name == removed {
             let why = format!("it has no file {path:?}, which its entry point names");
             return Err(Stopped::Refused(Refusal { kind: None, why }));
         }
         if name != path || !entry.header().entry_type().is_file() {
+            // The holes of a sparse file do not pass the reader, so the sizes count too.
+            skipped = skipped.saturating_add(entry.size());
+            if skipped > UNPACKED_MAX {
+                return Err(Stopped::Failed(format!("its layer unpacks to more than {UNPACKED_MAX} bytes")));
+            }
+            std::io::copy(&mut entry, &mut std::io::sink()).map_err(failed)?;
+            allowance.set(HEADER_BYTES_MAX);
             continue;
         }
         if entry.size() > IMAGE_SIZE_MAX as u64 {
@@ -207,4 +218,25 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T, Stopped> {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(Stopped::Failed(format!("the runtime failed: {error}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_passes_a_large_file_but_refuses_a_large_name() {
+        let (dir, large) = (tempfile::tempdir().unwrap(), "a".repeat(2 << 20));
+        let behind = |name: &str, contents: &str| {
+            let mut layer = tar::Builder::new(NamedTempFile::new().unwrap());
+            for (path, text) in [(name, contents), ("main.wasm", "program")] {
+                let mut header = tar::Header::new_gnu();
+                header.set_size(text.len() as u64);
+                layer.append_data(&mut header, path, text.as_bytes()).unwrap();
+            }
+            find(layer.into_inner().unwrap(), "main.wasm", dir.path())
+        };
+        assert!(behind("data", &large).unwrap().is_some());
+        assert!(matches!(behind(&large, ""), Err(Stopped::Failed(why)) if why.contains("too large")));
+    }
 }

@@ -17,7 +17,7 @@ use super::layer::decompressed;
 const BYTES_MAX: u64 = 4 << 30;
 const BLOCK_BYTES: u64 = 4_096;
 /// The most bytes between the contents of two entries. The library reads long names into memory.
-const HEADER_BYTES_MAX: u64 = 1 << 20;
+pub(super) const HEADER_BYTES_MAX: u64 = 1 << 20;
 /// The most levels of a path, because removal is recursive.
 const LEVELS_MAX: usize = 64;
 /// Docker's own bound.
@@ -143,9 +143,9 @@ fn remove(place: &Path) -> io::Result<()> {
 }
 
 /// A reader that fails when its allowance is used up.
-struct Metered<'a> {
-    inner: Box<dyn Read + 'a>,
-    allowance: &'a Cell<u64>,
+pub(super) struct Metered<'a> {
+    pub(super) inner: Box<dyn Read + 'a>,
+    pub(super) allowance: &'a Cell<u64>,
 }
 
 impl Read for Metered<'_> {
