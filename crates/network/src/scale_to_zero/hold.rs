@@ -1,5 +1,6 @@
 //! A connection that waits for the first pod of its Service. The client's bytes stay unread meanwhile.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, SERVICES};
@@ -13,8 +14,9 @@ use crate::DataPlane;
 
 /// How long a connection is held. The node may have to pull and compile the image.
 const HOLD_MAX: Duration = Duration::from_mins(1);
-/// How many connections a member holds for one Service, and for all. Each has a socket and a task.
+/// How many connections a member holds for one Service, for one namespace, and for all. Each has a socket and a task.
 const HELD_PER_SERVICE_MAX: usize = 1024;
+const HELD_PER_NAMESPACE_MAX: usize = 2048;
 const HELD_MAX: usize = 4096;
 
 /// The part of scale to zero in one attempt to connect.
@@ -33,6 +35,13 @@ pub(crate) struct Hold<'a> {
 
 fn last_changes(view: &View) -> [Revision; 3] {
     [&ENDPOINT_SLICES, &DEPLOYMENTS, &SERVICES].map(|resource| view.last_change(resource))
+}
+
+fn is_full(held: &BTreeMap<ObjectKey, usize>, service: &ObjectKey) -> bool {
+    let near = held.iter().filter(|(other, _)| other.namespace == service.namespace);
+    held.get(service) >= Some(&HELD_PER_SERVICE_MAX)
+        || near.map(|(_, count)| count).sum::<usize>() >= HELD_PER_NAMESPACE_MAX
+        || held.values().sum::<usize>() >= HELD_MAX
 }
 
 impl<'a> Hold<'a> {
@@ -70,7 +79,7 @@ impl<'a> Hold<'a> {
 
     fn enter(&mut self) -> Result<Instant, OpenError> {
         let held = &mut self.plane.scaler.lock().held;
-        if held.get(self.service) >= Some(&HELD_PER_SERVICE_MAX) || held.values().sum::<usize>() >= HELD_MAX {
+        if is_full(held, self.service) {
             return Err(self.refused("too many connections wait for a pod"));
         }
         *held.entry(self.service.clone()).or_default() += 1;
@@ -90,5 +99,18 @@ impl Drop for Hold<'_> {
                 held.insert(self.service.clone(), count - 1);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_namespace_leaves_room_for_the_connections_of_others() {
+        let key = |namespace: &str, name: &str| ObjectKey::new(SERVICES, namespace, name);
+        let held = BTreeMap::from(["a", "b"].map(|name| (key("shop", name), HELD_PER_SERVICE_MAX)));
+        assert!(is_full(&held, &key("shop", "c")));
+        assert!(!is_full(&held, &key("bank", "c")));
     }
 }

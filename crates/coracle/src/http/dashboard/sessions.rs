@@ -17,6 +17,8 @@ pub(super) const TOKEN_PREFIX: &str = "dashboard.";
 pub(super) const LINK_LIFE: Duration = Duration::from_mins(5);
 /// Links and sessions of one user. One more ends the one that expires first.
 const PER_USER_MAX: usize = 16;
+/// Links and sessions of the ServiceAccounts of one namespace, whose editor can create any number of them.
+const PER_NAMESPACE_MAX: usize = 128;
 /// Links and sessions of a member. Each may keep a token of 16 KiB.
 const SESSIONS_MAX: usize = 1024;
 
@@ -34,6 +36,11 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(user: UserInfo, credential: Option<String>, expires: Timestamp) -> Self {
         Self { user, credential, expires, ended: CancellationToken::new() }
+    }
+
+    /// The user's namespace, if the user is a ServiceAccount.
+    fn namespace(&self) -> Option<&str> {
+        Some(self.user.name.strip_prefix("system:serviceaccount:")?.split_once(':')?.0)
     }
 
     /// Completes when the session expires or ends early.
@@ -63,7 +70,7 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    /// Gives the one-time code for a session; 429 when the member has too many.
+    /// Gives the one-time code for a session; 429 when the member or the user's namespace has too many.
     pub(super) fn offer(&self, session: Session, now: Timestamp) -> Result<String, Status> {
         let code = random_token().map_err(Status::internal)?;
         let mut all = self.valid(now);
@@ -72,6 +79,12 @@ impl Sessions {
             && let Some((_, first)) = own().min_by_key(|(until, _)| *until)
         {
             first.ended.cancel();
+        } else if let Some(namespace) = session.namespace()
+            && all.values().filter(|(_, other)| other.namespace() == Some(namespace)).count() >= PER_NAMESPACE_MAX
+        {
+            let message =
+                format!("namespace {namespace:?} has {PER_NAMESPACE_MAX} dashboard sessions; sign out of one");
+            return Err(Status::failure(429, Some(Reason::TooManyRequests), message));
         } else if all.len() >= SESSIONS_MAX {
             let message =
                 format!("this member has {SESSIONS_MAX} dashboard sessions; sign out of one, or use another member");

@@ -135,6 +135,8 @@ fn a_users_new_links_push_out_only_that_users_old_ones() {
     let other = offer("joe").unwrap();
     let codes: Vec<_> = (0..40).map(|_| offer("jane").unwrap()).collect();
     assert_eq!(codes.iter().filter(|code| sessions.redeem(code, now).is_ok()).count(), 16);
+    let accounts = (0..200).filter(|account| offer(&format!("system:serviceaccount:shop:{account}")).is_ok());
+    assert_eq!(accounts.count(), 128, "one namespace cannot take all sessions");
     assert_eq!((0..1024).find_map(|user| offer(&user.to_string()).err()).unwrap().code, 429);
     assert!(sessions.redeem(&other, now).is_ok());
 }
