@@ -44,18 +44,19 @@ fn the_program_of_the_readme_answers_after_the_commands_of_the_readme() {
     };
     let cluster = Embedded::up();
     cluster.write("hello.rs", block("rust"));
-    let mut page = String::new();
+    let (mut printed, mut page) = (String::new(), String::new());
     for command in block("console").lines().filter_map(|line| line.strip_prefix("$ ")) {
         match command.split_whitespace().collect::<Vec<_>>().as_slice() {
             ["rustc", arguments @ ..] => {
                 let status = Command::new("rustc").args(arguments).current_dir(cluster.directory()).status();
                 assert!(status.expect("rustc runs").success(), "the program does not build");
             }
-            ["coracle", arguments @ ..] => drop(cluster.coracle(arguments).ok()),
+            ["coracle", arguments @ ..] => printed = cluster.coracle(arguments).ok(),
             ["kubectl", arguments @ ..] => drop(cluster.run(arguments).ok()),
-            ["curl", url] => {
-                let address = url.replace("http://127.0.0.1", &cluster.ip().to_string());
-                page = eventually("the program answers", || http_get(&address, "/"));
+            ["curl", _] => {
+                // The cluster chooses the port, so the reader copies the address from the last output.
+                let address = printed.lines().find_map(|line| line.strip_prefix("Service hello: http://"));
+                page = eventually("the program answers", || http_get(address.expect(&printed), "/"));
             }
             _ => panic!("the test cannot run `{command}`"),
         }
