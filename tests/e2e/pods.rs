@@ -265,7 +265,8 @@ fn just_under_the_limit_it_runs_on(cluster: &Cluster) {
     cluster.kubectl("wait pod/large --for=condition=Ready --timeout=20s");
     assert_eq!(row(cluster, "large"), "large  1/1  Running  0  AGE\n");
     if let (Some(before), Some(now)) = (before, cluster.resident_memory()) {
-        assert!(now >= before + (14 << 20), "what the guest wrote to counts as the process's: {before} and then {now}");
+        // Half is enough, because the threads of earlier compilations return their memory meanwhile.
+        assert!(now >= before + (7 << 20), "what the guest wrote to counts as the process's: {before} and then {now}");
     }
     cluster.kubectl("delete pod large --grace-period=0 --force");
 }

@@ -9,6 +9,7 @@ use crate::harness::{Embedded, eventually, finish, http_get};
 use crate::tests;
 
 tests! {
+    the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds: [Kubectl],
     services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow: [Kubectl, Program("curl")],
 }
 
@@ -292,4 +293,13 @@ fn policies_close_what_they_do_not_open(cluster: &Embedded) {
     eventually("a pod is let in by the rule", fetched);
     let shown = cluster.kubectl("get networkpolicy");
     assert!(shown.contains("app=web"), "{shown}");
+}
+
+fn the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds() {
+    let cluster = Embedded::up();
+    let old = cluster.get("/api/v1/namespaces/default/endpoints/kubernetes");
+    let slice = cluster.get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes");
+    let (address, port) = (&slice["endpoints"][0]["addresses"][0], &slice["ports"][0]["port"]);
+    assert!(address.is_string() && port.is_number(), "{slice}");
+    assert_eq!((&old["subsets"][0]["addresses"][0]["ip"], &old["subsets"][0]["ports"][0]["port"]), (address, port));
 }

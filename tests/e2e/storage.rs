@@ -22,7 +22,7 @@ const MARKER: &str = r#"(module
     (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
     (memory (export "memory") 1)
     (data (i32.const 0) "seen")
-    (func (export "_start") (call $exit (call $make (i32.const 3) (i32.const 0) (i32.const 4)))))"#;
+    (func (export "_start") (call $exit (call $make (i32.const 4) (i32.const 0) (i32.const 4)))))"#;
 const EXISTS: i64 = 20;
 
 fn mounting(image: &str, read_only: bool) -> Value {

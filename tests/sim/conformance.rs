@@ -160,12 +160,3 @@ fn a_container_with_a_new_image_runs_again_though_its_policy_would_not_restart_i
     patch(&mut c, "namespaces/default/pods/p", json!({"spec": {"containers": [{"name": "c", "image": "v2"}]}}));
     assert_eq!((ready_pods(&c), &status(&c, "pod/p")["observedGeneration"]), (1, &json!(2)));
 }
-
-#[test]
-fn the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds() {
-    let c = cluster();
-    let (old, slice) = (c.get("endpoints/kubernetes").unwrap(), c.get("endpointslice/kubernetes").unwrap());
-    let (address, port) = (&slice["endpoints"][0]["addresses"][0], &slice["ports"][0]["port"]);
-    assert!(address.is_string() && port.is_number(), "{slice}");
-    assert_eq!((&old["subsets"][0]["addresses"][0]["ip"], &old["subsets"][0]["ports"][0]["port"]), (address, port));
-}

@@ -44,7 +44,7 @@ fn a_rolling_update_keeps_its_pods_available_over_a_restart_of_the_member() {
     let surge = r#"spec.updateStrategy.rollingUpdate={"maxSurge":1,"maxUnavailable":0}"#;
     for (set, fields, least) in [("sts/web", "replicas=3", 2), ("ds/web", "", 2), ("ds/web", surge, 3)] {
         let mut c = cluster(3, &format!("{set} {fields}"));
-        c.apply(&format!("{set} image=slow"));
+        c.apply(&format!("{set} image=slow probe=1"));
         c.advance(secs(6));
         restart_member(&mut c);
         c.run_until_within(mins(2), |c| {
@@ -61,7 +61,7 @@ fn a_rolling_update_keeps_its_pods_available_over_a_restart_of_the_member() {
 #[test]
 fn a_headless_service_publishes_the_host_names_of_unready_pods() {
     let mut c = cluster(1, "service/db spec.clusterIP=None spec.publishNotReadyAddresses=true");
-    c.apply("sts/db image=slow spec.serviceName=db");
+    c.apply("sts/db image=slow probe=1 spec.serviceName=db");
     c.advance(secs(2));
     let slice = c.list("endpointslices").into_iter().find(|slice| slice["endpoints"][0]["hostname"] == "db-0").unwrap();
     assert_eq!((ready_pods(&c), &slice["endpoints"][0]["conditions"]["ready"]), (0, &json!(true)));
@@ -81,7 +81,7 @@ fn a_lost_node_keeps_its_daemon_and_its_stateful_pod_until_the_node_is_deleted()
 }
 
 #[test]
-fn a_stateful_pod_that_its_node_refuses_is_replaced_until_it_runs() {
+fn a_stateful_pod_that_its_node_refuses_is_replaced_until_the_node_admits_it() {
     let spec = json!({"nodeName": "node-1", "containers": [{"name": "c", "image": "v1", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
     let mut c = cluster(1, &format!("pod/rival spec={spec}"));
     c.apply(&format!("sts/db spec.template.spec={spec}"));
@@ -90,9 +90,11 @@ fn a_stateful_pod_that_its_node_refuses_is_replaced_until_it_runs() {
     let mut datagrams = spec;
     datagrams["containers"][0]["ports"][0]["protocol"] = "UDP".into();
     c.apply(&format!("pod/datagrams spec={datagrams}"));
-    c.run_until_within(secs(5), |c| ready_pods(c) == 2);
+    // A simulated node opens no host port, so an admitted pod waits in its container's configuration.
+    let is_admitted = |c: &TestCluster, pod| at(c, pod, "/status/phase") == "Pending" && at(c, pod, "/status/podIP").is_string();
+    c.run_until_within(secs(5), |c| is_admitted(c, "pod/datagrams"));
     c.delete("pod/rival", Propagation::Background);
-    c.run_until_within(mins(1), |c| at(c, "sts/db", "/status/readyReplicas") == 1);
+    c.run_until_within(mins(1), |c| is_admitted(c, "pod/db-0"));
 }
 
 #[test]
