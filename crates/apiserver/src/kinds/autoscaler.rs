@@ -6,15 +6,13 @@ use serde_json::{Value, json};
 
 use super::table::{AGE, NAME, number, text_column};
 use super::value::{items, set, text};
-use crate::rules::Check::{Code, Fields, Format, MaxItems, Maximum, Minimum, Nonnegative, Required, RequiredBecause};
+use crate::rules::Check::{Code, Fields, Format, Maximum, Minimum, Nonnegative, Required, RequiredBecause};
 use crate::rules::{Cell, FieldRule, Rules, default, field, one_of};
 use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{dns_label, path_segment_name};
 use crate::validation::resources::check_name;
 
-/// The most metrics of an autoscaler. Its controller asks for all in one reconcile, which takes 100 actions at most.
-const METRICS_MAX: usize = 64;
 /// Each type of metric, with the field that describes it.
 const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
@@ -44,7 +42,6 @@ pub(super) fn rules() -> Rules {
             field("spec.minReplicas", [Minimum(1, "must be greater than or equal to 1")]),
             field("spec", [Code(check_maximum)]),
             field("spec.scaleTargetRef", [Fields(reference_rules()), Code(check_group)]),
-            field("spec.metrics", [MaxItems(METRICS_MAX)]),
             field("spec.metrics[]", [Code(check_type), Fields(metric_rules()), Code(check_sources)]),
             field("spec", [Code(check_zero)]),
             field("spec.behavior.scaleUp", [Fields(scaling_rules())]),

@@ -51,17 +51,3 @@ async fn a_custom_resource_is_scaled_through_its_own_paths() {
     cluster.wait_for("hpa/web", "ScalingActive", Duration::from_mins(2)).await.unwrap();
     assert_eq!(read(&cluster, "/apis/example.com/v1/namespaces/default/fleets/web").await["spec"]["boats"], 2);
 }
-
-#[tokio::test(start_paused = true)]
-async fn an_autoscaler_with_more_metrics_than_a_reconcile_can_ask_for_is_refused() {
-    let cluster = virtual_cluster().fake_nodes(1).start().await.unwrap();
-    let cpu = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
-    let metrics = vec![json!({"type": "Resource", "resource": cpu}); 101];
-    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
-    let greedy = json!({
-        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "web"},
-        "spec": {"scaleTargetRef": target, "maxReplicas": 3, "metrics": metrics},
-    });
-    let error = cluster.apply(&greedy.to_string()).await.unwrap_err().to_string();
-    assert!(error.contains("must have at most 64 items"), "{error}");
-}
