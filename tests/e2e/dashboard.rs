@@ -6,8 +6,9 @@ use crate::harness::{Browser, Embedded, Guest, eventually};
 use crate::sessions::PROGRAM;
 use crate::tests;
 
+// Chromium aborts its requests whenever a network interface changes, and each container of another test adds one.
 tests! {
-    a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium")],
+    a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Alone],
 }
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";

@@ -71,12 +71,14 @@ export class Scope {
     const query = { ...selectors, includeObject: collection.id === 'secrets' ? 'Metadata' : 'Object' };
     const options = { accept: TABLE, signal: this.signal };
     while (!this.signal.aborted) {
+      let wasOpen = false;
       try {
         const table = await json(path, { ...options, query });
         collection.replace(table);
         this.changed();
         const { resourceVersion } = table.metadata;
         const response = await request(path, { ...options, query: { ...query, watch: 1, resourceVersion } });
+        wasOpen = true;
         report(true);
         let rest = '';
         for await (const piece of pieces(response)) {
@@ -86,10 +88,13 @@ export class Scope {
           this.changed();
         }
       } catch (error) {
-        collection.error = error;
-        this.changed();
-        if (this.signal.aborted || [400, 401, 403, 404].includes(error.code)) return;
-        report(false);
+        // A watch also breaks while the cluster is well. Only the next list shows whether the cluster answers.
+        if (!wasOpen) {
+          collection.error = error;
+          this.changed();
+          if (this.signal.aborted || [400, 401, 403, 404].includes(error.code)) return;
+          report(false);
+        }
       }
       await pause(RETRY_MS);
     }

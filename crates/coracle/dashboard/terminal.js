@@ -2,7 +2,7 @@
 
 import { channels, json } from './api.js';
 import { h } from './dom.js';
-import { containerSelect, containersOf, followEnd } from './logs.js';
+import { containerSelect, containersOf, followEnd, statusOf } from './logs.js';
 import { HISTORY_MAX, Screen } from './screen.js';
 
 /** The channels of Kubernetes' streaming protocol that need a name here. The others carry output. */
@@ -23,11 +23,18 @@ const words = (text) => [...text.matchAll(/"([^"]*)"|'([^']*)'|(\S+)/g)].map((ma
 
 /** Nothing runs until the user asks: a link to this tab must not start a command. */
 export function terminalTab(scope, subject) {
-  const container = containerSelect(subject.object);
-  const command = h('input', { value: 'sh', required: true, 'aria-label': 'Command', autocapitalize: 'off', spellcheck: 'false' });
-  const state = h('p.quiet', { role: 'status' }, 'A WebAssembly container has no shell. Its program gets the command as arguments.');
+  const container = containerSelect(subject.object, suggest);
+  const command = h('input', { required: true, 'aria-label': 'Command', autocapitalize: 'off', spellcheck: 'false' });
+  const state = h('p.quiet', { role: 'status' });
   const place = h('div');
   let close;
+  suggest();
+
+  function suggest() {
+    const isWasm = statusOf(subject.object, container.value)?.containerID?.startsWith('wasmtime:');
+    command.value = isWasm ? 'ls /' : 'sh';
+    state.textContent = isWasm ? 'A WebAssembly container has no shell. It runs ls, cat FILE, or its own program with other arguments.' : '';
+  }
 
   function open(verb, { stdin = false, tty = false }, more = []) {
     close?.();
