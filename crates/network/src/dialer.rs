@@ -281,8 +281,7 @@ pub async fn dial_pod_here(plane: &DataPlane, to: &PodPort) -> Result<ByteStream
 /// The runtime that has a pod of this process, and the port as it knows it.
 fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, StreamSpec), OpenError> {
     let PodPort { node, pod, port, protocol, while_ending, from } = to.clone();
-    let runtime =
-        plane.pods.runtime(&node).ok_or_else(|| OpenError(format!("node {node:?} is not reachable from here")))?;
+    let runtime = plane.pods.runtime(&node).ok_or_else(|| no_runtime(&plane.view(), &node))?;
     // The node's agent never has a newer view than this one. So an admitted connection precedes the request to stop the pod.
     if while_ending == WhileEnding::Refuse && is_ending(&plane.view(), &pod) {
         return Err(OpenError(format!("pod {pod} port {port}: connect: connection refused: the pod is ending")));
@@ -292,6 +291,18 @@ fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, Stre
         Protocol::Udp => StreamSpec::Datagrams { pod, port, from },
     };
     Ok((runtime, spec))
+}
+
+/// The error for a node without a runtime in this process. A fake node is Ready, so the error must name the cause.
+fn no_runtime(view: &View, node: &str) -> OpenError {
+    let is_fake = view
+        .object(&ObjectKey::new(NODES, "", node))
+        .is_some_and(|object| object.value(None)["metadata"]["annotations"][coracle_node::fake::ANNOTATION] == "fake");
+    OpenError(if is_fake {
+        format!("the pod is not reachable: node {node:?} is fake and runs no programs")
+    } else {
+        format!("node {node:?} is not reachable from here")
+    })
 }
 
 /// Whether a pod is being deleted.

@@ -126,6 +126,18 @@ async fn a_pod_has_its_address_before_its_status_says_it() {
 }
 
 #[tokio::test]
+async fn a_connection_to_a_pod_of_a_fake_node_fails_with_that_cause() {
+    let node =
+        json!({"kind": "Node", "metadata": {"name": "f", "uid": "f", "annotations": {"kwok.x-k8s.io/node": "fake"}}});
+    let plane = plane(view_of(&[node]), World::default(), None);
+    for (name, cause) in [("f", "is fake and runs no programs"), ("gone", "is not reachable from here")] {
+        let target = PodPort::of(name.into(), "a".into(), 80, Protocol::Tcp);
+        let error = dial_pod_here(&plane, &target).await.err().unwrap();
+        assert!(error.0.ends_with(cause), "{}", error.0);
+    }
+}
+
+#[tokio::test]
 async fn endpoints_take_turns_wherever_their_nodes_are() {
     let plane = plane(view(&[("a", "here"), ("b", "there")], &[]), World::default(), None);
     let both = BTreeSet::from([reached(&plane).await, reached(&plane).await]);
