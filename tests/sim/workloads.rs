@@ -91,7 +91,8 @@ fn a_stateful_pod_that_its_node_refuses_is_replaced_until_the_node_admits_it() {
     datagrams["containers"][0]["ports"][0]["protocol"] = "UDP".into();
     c.apply(&format!("pod/datagrams spec={datagrams}"));
     // A simulated node opens no host port, so an admitted pod waits in its container's configuration.
-    let is_admitted = |c: &TestCluster, pod| at(c, pod, "/status/phase") == "Pending" && at(c, pod, "/status/podIP").is_string();
+    let is_admitted =
+        |c: &TestCluster, pod| at(c, pod, "/status/phase") == "Pending" && at(c, pod, "/status/podIP").is_string();
     c.run_until_within(secs(5), |c| is_admitted(c, "pod/datagrams"));
     c.delete("pod/rival", Propagation::Background);
     c.run_until_within(mins(1), |c| is_admitted(c, "pod/db-0"));
