@@ -105,7 +105,7 @@ async fn on_running(entry: &Entry, connection: &Connection, manifests: &Manifest
 async fn meet(connection: &Connection, address: &str) -> Result<()> {
     let path = format!("/coracle/v1/members/meet?address={address}");
     let (_, met) = connection.json(Method::POST, &path, "application/json", &Value::Null).await?;
-    say(&format!("Found {} at {address}; `coracle members` shows who is there.", met["name"].as_str().unwrap_or("it")));
+    say(&format!("Found {} at {address}; `coracle members` lists the members.", met["name"].as_str().unwrap_or("it")));
     Ok(())
 }
 
@@ -132,7 +132,7 @@ fn server_at(address: SocketAddr) -> String {
 fn say_whom_it_waits_for(data_dir: Option<&Path>) {
     let members = data_dir.map(coracle::last_members).and_then(Result::ok).unwrap_or_default();
     if members.is_empty() {
-        say("Waiting for the other members: more than half of those that vote must run.");
+        say("Coracle is still starting.");
         return;
     }
     say(&format!("Waiting for the other members, more than half of those that vote must run: {}.", members.join(", ")));
