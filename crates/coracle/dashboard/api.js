@@ -32,8 +32,8 @@ export async function request(path, { method = 'GET', query, accept = 'applicati
   if (body) headers['content-type'] = method === 'PATCH' ? 'application/merge-patch+json' : 'application/json';
   const options = { method, headers, signal, body: JSON.stringify(body), cache: 'no-store', redirect: 'error' };
   const send = () => fetch(query ? `${path}?${new URLSearchParams(query)}` : path, options);
-  // Chromium aborts all requests when a network interface changes, as at each start of a container.
-  const response = await send().catch((error) => (method === 'GET' ? send() : Promise.reject(error)));
+  // Chromium aborts all requests when a network interface changes, as at each start of a container. Each request is safe to repeat.
+  const response = await send().catch(send);
   if (response.ok) return response;
   if (response.status === 401) endSession('Your session has ended');
   const { message = `The server answered ${response.status}.` } = await response.json().catch(() => ({}));
