@@ -69,6 +69,11 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.open(&format!("{page}#/pods/default/chat/terminal"));
     browser.sees("Attach");
     browser.run("document.querySelector('[aria-label=Command]').select()");
+    browser.types("ls / /absent\r");
+    // Each line begins at the left edge, and the error reaches the terminal too.
+    browser.sees("\ntmp");
+    browser.sees("\nls: ");
+    browser.run("document.querySelector('[aria-label=Command]').select()");
     browser.types("cat\r");
     browser.sees("Connected.");
     browser.types("ahoy\r");

@@ -1,6 +1,7 @@
 //! Sessions in containers: another instance of a container's program with other arguments, one of the runtime's own tools, or the container's own
 //! output.
 
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -195,16 +196,39 @@ fn exec(
     })
 }
 
+/// Writes each line feed with a carriage return before it, as a terminal's driver does.
+struct TerminalLines<W>(W);
+
+impl<W: Write> Write for TerminalLines<W> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
+        self.0.write_all(&lines.join(b"\r\n".as_slice()))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.0.flush()
+    }
+}
+
 fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> Session {
     let surroundings = Arc::clone(&container.environment.surroundings);
     let pipe = || tokio::io::duplex(TOOL_BUFFER);
     let ((client_in, own_in), (own_out, client_out), (own_err, client_err)) = (pipe(), pipe(), pipe());
-    let has_stdin = spec.stdin;
+    let (has_stdin, has_terminal) = (spec.stdin, spec.tty);
     let run = tokio::task::spawn_blocking(move || {
         let mut stdin: Box<dyn std::io::Read> =
             if has_stdin { Box::new(SyncIoBridge::new(own_in)) } else { Box::new(std::io::empty()) };
         let (mut stdout, mut stderr) = (SyncIoBridge::new(own_out), SyncIoBridge::new(own_err));
-        let code = tool.run(&surroundings.preopens, &mut *stdin, &mut stdout, &mut stderr);
+        let code = if has_terminal {
+            // A terminal has one output. The errors, a line for each argument at most, come last.
+            let (mut screen, mut errors) = (TerminalLines(&mut stdout), Vec::<u8>::new());
+            let code = tool.run(&surroundings.preopens, &mut *stdin, &mut screen, &mut errors);
+            let _ = screen.write_all(&errors);
+            code
+        } else {
+            tool.run(&surroundings.preopens, &mut *stdin, &mut stdout, &mut stderr)
+        };
         let _ = (stdout.shutdown(), stderr.shutdown());
         code
     });
