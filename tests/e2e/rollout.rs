@@ -61,6 +61,12 @@ fn kubectl_restarts_lists_and_undoes_the_revisions_of_a_set() {
         let revisions = history.lines().filter_map(|line| line.strip_suffix("the first release")).map(str::trim);
         assert!(revisions.eq(["2", "3"]), "{history}");
         // kubectl compares the bytes of the revision with its own encoding of the template.
-        assert!(rollout("undo --to-revision=3").contains("skipped rollback"));
+        // An older kubectl, such as 1.32, encodes a template differently from the server's version and sends the patch.
+        let version = cluster.kubectl("version --client");
+        let is_current = version.contains("Client Version: v1.36.");
+        let undone = rollout("undo --to-revision=3");
+        assert!(undone.contains("skipped rollback") || !is_current, "{undone}");
+        rollout("status --timeout=60s");
+        assert_eq!(rollout("history"), history);
     }
 }
