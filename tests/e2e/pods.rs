@@ -7,6 +7,7 @@ use crate::harness::{Cluster, Embedded, Guest, Mask, Options, User, eventually};
 use crate::tests;
 
 tests! {
+    a_guest_just_under_its_limit_runs_on: [Kubectl],
     a_node_runs_as_many_pods_as_it_is_told: [Kubectl],
     pods_end_wait_and_are_told_things_as_in_kubernetes: [Kubectl],
     pods_that_cannot_start_say_why: [Kubectl],
@@ -252,11 +253,12 @@ fn memory_is_limited(cluster: &Cluster) {
         15,
         "the sixteenth is one too many: {printed}"
     );
-    just_under_the_limit_it_runs_on(cluster);
 }
 
 /// A module of one page that takes fourteen mebibytes more and stays.
-fn just_under_the_limit_it_runs_on(cluster: &Cluster) {
+fn a_guest_just_under_its_limit_runs_on() {
+    // The process is new, so no earlier pod returns memory during the measurement.
+    let cluster = &Cluster::up();
     let before = cluster.resident_memory();
     cluster.import("test/large:v1", &Guest::new().grow_and_touch(14).print("large\n").sleep(60_000).for_ever().wat());
     let limits = json!({"resources": {"limits": {"memory": "16Mi"}}});
@@ -265,8 +267,16 @@ fn just_under_the_limit_it_runs_on(cluster: &Cluster) {
     cluster.kubectl("wait pod/large --for=condition=Ready --timeout=20s");
     assert_eq!(row(cluster, "large"), "large  1/1  Running  0  AGE\n");
     if let (Some(before), Some(now)) = (before, cluster.resident_memory()) {
-        // Half is enough, because the threads of earlier compilations return their memory meanwhile.
-        assert!(now >= before + (7 << 20), "what the guest wrote to counts as the process's: {before} and then {now}");
+        assert!(now >= before + (14 << 20), "what the guest wrote to counts as the process's: {before} and then {now}");
+        // The first compilation also takes memory, so the guest's own mapping must show the pages.
+        let maps = std::fs::read_to_string(format!("/proc/{}/smaps", cluster.pid())).expect("the process runs");
+        let mut dirty = maps
+            .lines()
+            .filter_map(|line| line.strip_prefix("Anonymous:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+        assert!(
+            dirty.any(|kibibytes| (14 << 10..=(14 << 10) + 64).contains(&kibibytes)),
+            "no mapping has the guest's pages"
+        );
     }
     cluster.kubectl("delete pod large --grace-period=0 --force");
 }

@@ -5,7 +5,7 @@ use crate::tests;
 
 tests! {
     rolling_from_one_release_to_the_next_under_load_loses_no_request: [Kubectl],
-    kubectl_restarts_lists_and_undoes_the_revisions_of_a_set: [Kubectl],
+    kubectl_restarts_lists_and_undoes_the_revisions_of_a_set: [CurrentKubectl],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
@@ -61,11 +61,7 @@ fn kubectl_restarts_lists_and_undoes_the_revisions_of_a_set() {
         let revisions = history.lines().filter_map(|line| line.strip_suffix("the first release")).map(str::trim);
         assert!(revisions.eq(["2", "3"]), "{history}");
         // kubectl compares the bytes of the revision with its own encoding of the template.
-        // An older kubectl, such as 1.32, encodes a template differently from the server's version and sends the patch.
-        let version = cluster.kubectl("version --client");
-        let is_current = version.contains("Client Version: v1.36.");
-        let undone = rollout("undo --to-revision=3");
-        assert!(undone.contains("skipped rollback") || !is_current, "{undone}");
+        assert!(rollout("undo --to-revision=3").contains("skipped rollback"));
         rollout("status --timeout=60s");
         assert_eq!(rollout("history"), history);
     }

@@ -81,21 +81,21 @@ fn a_lost_node_keeps_its_daemon_and_its_stateful_pod_until_the_node_is_deleted()
 }
 
 #[test]
-fn a_stateful_pod_that_its_node_refuses_is_replaced_until_the_node_admits_it() {
-    let spec = json!({"nodeName": "node-1", "containers": [{"name": "c", "image": "v1", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
-    let mut c = cluster(1, &format!("pod/rival spec={spec}"));
+fn a_stateful_pod_that_its_node_refuses_is_replaced_until_it_runs() {
+    let spec = json!({"nodeName": "fake-0", "containers": [{"name": "c", "image": "v1", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
+    // Only a fake node accepts host ports in a simulation.
+    let mut c = TestCluster::members(1).nodes(0).fake_nodes(1).seed(1).build();
+    c.apply(&format!("pod/rival spec={spec}"));
+    c.run_until_within(secs(5), |c| ready_pods(c) == 1);
     c.apply(&format!("sts/db spec.template.spec={spec}"));
     c.advance(secs(10));
     assert_eq!(at(&c, "pod/db-0", "/status/reason"), "NodePorts");
     let mut datagrams = spec;
     datagrams["containers"][0]["ports"][0]["protocol"] = "UDP".into();
     c.apply(&format!("pod/datagrams spec={datagrams}"));
-    // A simulated node opens no host port, so an admitted pod waits in its container's configuration.
-    let is_admitted =
-        |c: &TestCluster, pod| at(c, pod, "/status/phase") == "Pending" && at(c, pod, "/status/podIP").is_string();
-    c.run_until_within(secs(5), |c| is_admitted(c, "pod/datagrams"));
+    c.run_until_within(secs(5), |c| ready_pods(c) == 2);
     c.delete("pod/rival", Propagation::Background);
-    c.run_until_within(mins(1), |c| is_admitted(c, "pod/db-0"));
+    c.run_until_within(mins(1), |c| at(c, "sts/db", "/status/readyReplicas") == 1);
 }
 
 #[test]

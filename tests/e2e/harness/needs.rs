@@ -15,6 +15,8 @@ use super::{address, docker};
 pub(crate) enum Need {
     /// kubectl.
     Kubectl,
+    /// kubectl of the server's version. Another version may encode an object differently.
+    CurrentKubectl,
     /// Docker Engine at its usual socket, its client, and a static busybox to make images of.
     Docker,
     /// Docker Engines of the test's own beside the machine's: `dockerd`, and root.
@@ -43,6 +45,13 @@ impl Need {
         let missing = |is_there: bool, what: &str| (!is_there).then(|| what.to_owned());
         match self {
             Self::Kubectl => missing(succeeds("kubectl", &["version", "--client"]), "kubectl is not installed"),
+            Self::CurrentKubectl => {
+                let version = Command::new("kubectl").args(["version", "--client"]).output();
+                missing(
+                    version.is_ok_and(|version| version.stdout.starts_with(b"Client Version: v1.36.")),
+                    "kubectl 1.36 is not installed",
+                )
+            }
             Self::Docker => missing(succeeds("docker", &["version"]), "Docker Engine does not answer").or_else(|| {
                 missing(docker::busybox().is_some(), "there is no static busybox (Debian: busybox-static)")
             }),
