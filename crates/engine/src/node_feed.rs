@@ -161,7 +161,7 @@ impl NodeFeed {
 }
 
 impl Interests {
-    /// Notes a pod's references and returns those that are new to the node.
+    /// Notes a pod's references and returns the references that are new to the node.
     fn add(&mut self, pod: &Object) -> Vec<ObjectKey> {
         if self.by_pod.contains_key(pod.key()) {
             return Vec::new(); // a pod's references cannot change

@@ -1,7 +1,7 @@
 //! The `Runtime` port on Docker Engine: pods as containers.
 //!
 //! It executes the decisions of `coracle-node`. So restarts, back-off and health are the same for every runtime. It talks to the Engine
-//! through its socket and starts no program.
+//! through its socket and starts only `systemctl`, for the limits of a whole pod.
 //!
 //! A pod is a sandbox container that holds its namespaces and its address on the node's bridge, and containers that join it. Everything is
 //! found by its labels (`coracle.dev/...`). The containers of a runtime that was killed run on and are taken over by the next, and nothing

@@ -16,7 +16,7 @@ use futures_util::StreamExt as _;
 use crate::engine::{Engine, is_conflict, is_missing, sentence};
 use crate::{images, labels, pod, sandbox_image, watch};
 
-/// The paths of Linux's programs, libraries and loader cache. The runtime skips those that a machine lacks.
+/// The paths of Linux's programs, libraries and loader cache. The runtime skips a path that the machine lacks.
 const SYSTEM: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/etc/ld.so.cache"];
 /// The cluster name of an errand that removes a stopped cluster's files.
 pub(crate) const ABANDONED: &str = "abandoned";

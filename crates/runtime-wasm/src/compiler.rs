@@ -25,7 +25,7 @@ use crate::engine::{Engines, Flavor, Metering};
 use crate::options::WasmOptions;
 use crate::program::{Code, Compiled, Program};
 
-/// Compiled programs kept in memory beyond those that run: each is about the size of its code.
+/// The compiler keeps this many programs in memory beside the running ones. Each is about the size of its code.
 const KEPT_MAX: usize = 64;
 /// The bytes of functions from which an image is large. Cranelift takes about a second of processor time for them.
 pub(crate) const LARGE: u64 = 512 << 10;
@@ -95,7 +95,7 @@ impl Compiler {
         }
     }
 
-    /// The program of an image, compiled if it has to be. The error says what is wrong with the image.
+    /// Returns an image's program, and compiles the image if necessary. The error names the image's defect.
     ///
     /// Calls `on_slow` when it has to wait for the compilation of a large image.
     pub(crate) async fn program(

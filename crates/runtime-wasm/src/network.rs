@@ -223,7 +223,7 @@ impl Network {
         opened.inspect_err(told).map(Some)
     }
 
-    /// Releases a service's ports, except those that another holder has taken since.
+    /// Releases a service's ports, except a port that another holder has taken since.
     pub(crate) fn unserve(&self, pod: &Uid, service: &Service) {
         let is_its =
             |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::eq(Arc::as_ptr(other), service));

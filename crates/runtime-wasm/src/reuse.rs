@@ -348,7 +348,7 @@ pub(crate) struct Seen<F, B> {
     notes: Notes,
     /// Slices that it used up since it last waited.
     used_up: u32,
-    /// The number of those that ended since then, however they did.
+    /// Slices that ended for any reason since the guest last waited.
     ended: u32,
     /// Turns for which it still counts as one with several requests.
     crowded: u32,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// By how much one look changes the niceness: that twice as much, or half as much, follows from it.
 const STEP: i32 = 3;
-/// The largest boost: the least nice thread that spins is as nice as those that answer.
+/// The largest boost: the least nice thread that spins is as nice as the threads that answer requests.
 const EARLIER_MAX: i32 = 18;
 
 /// The measurements since the last adjustment, and the current boost.

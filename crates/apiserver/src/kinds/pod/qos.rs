@@ -34,7 +34,7 @@ pub(super) fn class_of(spec: &Value) -> &'static str {
     }
 }
 
-/// The total requests of a pod's containers: the sum of those that run together, or more where an init container needs more.
+/// The total requests of a pod's containers: the sum over concurrent containers, or more where an init container needs more.
 pub(super) fn requested_by_containers(spec: &Value) -> BTreeMap<String, Value> {
     // A sum is written in the form of the first amount in it: `64Mi` and `1Gi` make `1088Mi`.
     let mut forms = BTreeMap::<String, String>::new();
