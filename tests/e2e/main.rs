@@ -31,6 +31,7 @@ mod harness;
 mod host_network;
 mod hosts;
 mod kill_loop;
+mod language_jobs;
 mod languages;
 mod local_images;
 mod machines;
@@ -80,6 +81,7 @@ fn main() -> ExitCode {
         host_network::TESTS,
         hosts::TESTS,
         kill_loop::TESTS,
+        language_jobs::TESTS,
         languages::TESTS,
         local_images::TESTS,
         machines::TESTS,

@@ -1,6 +1,6 @@
 //! The swarm finds each fault of [`Mutation`], by a known seed.
 //!
-//! Without the fault the same seeds are among those of the swarm, and pass.
+//! Each plan must pass without its fault.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -46,6 +46,9 @@ fn whatever_is_deliberately_wrong_is_found_by_its_seed() {
             found.unwrap_or_else(|| {
             panic!("{SEEDS} seeds from {recorded} on do not find {mutation:?}: look for another with `coracle-sim --mutation`")
         });
+        let mut sound = Plan::against(mutation, seed);
+        sound.mutation = None;
+        sound.run();
         println!(
             "{mutation:?} is found by seed {seed}, recorded {recorded}: {}",
             failure.lines().next().unwrap_or_default()

@@ -184,8 +184,8 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
     assert!(error.to_string().contains("current_thread"), "{error}");
 }
 
-#[cfg(feature = "wasm")]
 mod autoscalers;
+#[cfg(feature = "wasm")]
 mod network;
 mod webhooks;
 
