@@ -6,6 +6,8 @@ use crate::harness::{Cluster, Hosts, Options, eventually, program};
 use crate::tests;
 
 tests! {
+    a_member_outlives_a_failed_invitation: [Namespaces],
+    a_service_prints_no_token: [Namespaces],
     a_cluster_that_began_on_loopback_invites_to_its_new_address_with_one_token: [Namespaces],
     a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens: [Kubectl, Namespaces, Program("curl")],
     a_node_does_not_take_the_address_of_a_bridge_of_containers: [Kubectl, Namespaces],
@@ -120,4 +122,24 @@ fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string()
     });
     assert!(!cluster.output().contains("docker"), "{}", cluster.output());
+}
+
+fn a_member_outlives_a_failed_invitation() {
+    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    up_on(&hosts, &mut cluster, &[]);
+    cluster.signal("INT");
+    std::fs::create_dir(cluster.data_dir().join("invitation.token")).expect("a folder takes the file's place");
+    up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
+    assert!(cluster.output().contains("No invitation was made"), "{}", cluster.output());
+}
+
+fn a_service_prints_no_token() {
+    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    let program = hosts.on(0, &program(cluster.directory()));
+    cluster.begin(program, &["up", "--unattended", "--listen", "0.0.0.0:6443"]);
+    let output = eventually("the member is up", || {
+        let output = cluster.output();
+        if output.contains("Use it:") { Ok(output) } else { Err(output) }
+    });
+    assert!(!output.contains("--token"), "{output}");
 }

@@ -329,8 +329,14 @@ async fn serve(
         say(&format!("WebAssembly pods have the whole network. Others do not: {why}."));
     }
     let connection = Connection::inside(cluster.client());
-    if cluster.can_grow() {
-        invite(&connection, cluster.members()[0], address, data_dir).await?;
+    // A service prints into the journal, and other users may read the journal.
+    let is_service = up.background.unattended && !up.background.detach;
+    // Advice needs a majority, which may be lost at any moment. The member must outlive that.
+    if cluster.can_grow()
+        && !is_service
+        && let Err(error) = invite(&connection, cluster.members()[0], address, data_dir).await
+    {
+        note(&format!("No invitation was made ({error}); `coracle token create` makes one."));
     }
     let stop = stop_signal(cluster);
     let mut stop = std::pin::pin!(stop);
@@ -339,7 +345,10 @@ async fn serve(
         import(&connection, manifests).await?;
         apply(&connection, manifests).await?;
         progress::until_ready(&connection, &manifests.objects, std::future::pending()).await?;
-        reach(&connection, &entry.server, Some((up, &path, &written))).await
+        if let Err(error) = reach(&connection, &entry.server, Some((up, &path, &written))).await {
+            note(&format!("The cluster did not list its Services ({error}); `coracle status` shows them."));
+        }
+        anyhow::Ok(())
     };
     tokio::select! {
         result = work => result?,
