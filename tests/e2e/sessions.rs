@@ -186,6 +186,7 @@ fn files_are_copied_into_a_volume_and_out_of_it() {
     assert_eq!(back("css/a.css"), "a {}");
     assert_eq!(cluster.kubectl("exec web -- ls"), "data\ndev\ntmp\nvar\n");
     assert_eq!(cluster.kubectl("exec web -- cat data/site/css/a.css"), "a {}");
+    assert!(cluster.kubectl("exec web -- tar cf - /").contains("data/site/css/a.css"), "a copy enters volumes");
     let outside = cluster.run(&["cp", "web:/etc/passwd", "passwd"]);
     assert_ne!(outside.code, Some(0), "{outside:?}");
 }

@@ -129,14 +129,19 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
 
 /// A volume, and the path inside it that a guest's path leads to. A relative path starts in the first preopen.
 fn locate(preopens: &[Preopen], path: &str) -> io::Result<(Dir, PathBuf, bool)> {
-    let start = preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
-    let whole = absolute(&format!("{start}/{path}"));
+    let whole = guest_path(preopens, path);
     let Some((preopen, rest)) = innermost(preopens, &whole) else {
         let why = format!("{path}: not in a volume; a Wasm container has no other files");
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
     };
     let dir = preopen.folder.open()?;
     Ok((dir, if rest.as_os_str().is_empty() { PathBuf::from(".") } else { rest.to_owned() }, preopen.read_only))
+}
+
+/// The absolute form of a path. The first preopen is the working directory.
+fn guest_path(preopens: &[Preopen], path: &str) -> String {
+    let start = preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
+    absolute(&format!("{start}/{path}"))
 }
 
 fn test(preopens: &[Preopen], kind: char, path: &str) -> bool {
@@ -157,7 +162,7 @@ fn pack(preopens: &[Preopen], paths: &[String], stdout: &mut dyn Write) -> io::R
         // As tar does, names in the archive do not begin with a slash.
         let name = PathBuf::from(path.trim_start_matches('/'));
         let name = if name.as_os_str().is_empty() { PathBuf::from(".") } else { name };
-        append(&mut archive, &dir, &inside, &name, 0).map_err(named)
+        append(&mut archive, preopens, Path::new(&guest_path(preopens, path)), &dir, &inside, &name, 0).map_err(named)
     });
     // A terminated archive would count as complete despite any error.
     open.set(packed.is_ok());
@@ -182,6 +187,8 @@ impl Write for WhileOpen<'_> {
 
 fn append<W: Write>(
     archive: &mut tar::Builder<W>,
+    preopens: &[Preopen],
+    guest: &Path,
     dir: &Dir,
     path: &Path,
     name: &Path,
@@ -204,7 +211,14 @@ fn append<W: Write>(
         archive.append_data(&mut header, name, io::empty())?;
         for entry in dir.read_dir(path)? {
             let entry = entry?.file_name();
-            append(archive, dir, &path.join(&entry), &name.join(&entry), depth + 1)?;
+            let (guest, name) = (guest.join(&entry), name.join(&entry));
+            // A mount point is an empty folder here; its volume has the files.
+            match preopens.iter().find(|preopen| Path::new(&preopen.guest) == guest) {
+                Some(mount) => {
+                    append(archive, preopens, &guest, &mount.folder.open()?, Path::new("."), &name, depth + 1)?
+                }
+                None => append(archive, preopens, &guest, dir, &path.join(&entry), &name, depth + 1)?,
+            }
         }
     } else if found.is_symlink() {
         header.set_entry_type(tar::EntryType::Symlink);

@@ -22,7 +22,11 @@ impl Root {
     /// Makes the root in an empty folder, with `/tmp` and the mount points, so that a listing shows them.
     pub(super) fn create(host: PathBuf, spec: &ContainerSpec, mounts: &[Preopen]) -> Result<Self, String> {
         let root = Self { host, read_only: spec.security.read_only_root };
-        for path in mounts.iter().map(|mount| mount.guest.as_str()).chain(["/tmp"]).chain(spec.working_dir.as_deref()) {
+        // `/tmp` comes first, because it also makes the root for a mount at `/`.
+        for path in std::iter::once("/tmp")
+            .chain(mounts.iter().map(|mount| mount.guest.as_str()))
+            .chain(spec.working_dir.as_deref())
+        {
             root.folder(path)?;
         }
         Ok(root)

@@ -144,3 +144,12 @@ fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {
     assert_eq!(seen.open().unwrap().read_to_string("file").unwrap(), "inside");
     assert!(pod.prepare(&spec(vec![mount("/own", Some("a/b"))])).is_err());
 }
+
+#[test]
+fn a_volume_may_be_the_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let pod = PodDir(dir.path().into());
+    pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
+    let prepared = pod.prepare(&spec(vec![mount("/", None)])).unwrap();
+    assert_eq!(prepared.preopens[0].folder.open().unwrap().read_to_string("a").unwrap(), "1");
+}
