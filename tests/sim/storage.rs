@@ -227,3 +227,21 @@ fn an_ephemeral_volume_lives_with_its_pod_and_never_takes_another_claim() {
     delete(&mut c, "pod/a");
     assert_eq!((c.list("pvc").len(), c.list("pv").len()), (1, 0));
 }
+
+#[test]
+fn the_room_of_an_abandoned_reservation_goes_to_a_waiting_pod() {
+    for deleted in ["pod/first", "pvc/data"] {
+        let mut c = TestCluster::members(1).nodes(1).seed(1).build();
+        let large = format!(
+            "spec.containers={}",
+            json!([{"name": "c", "image": "v1", "resources": {"requests": {"cpu": "3"}}}])
+        );
+        apply(&mut c, "sc/far provisioner=far.example.com volumeBindingMode=WaitForFirstConsumer");
+        apply(&mut c, &claim("data", "spec.storageClassName=far"));
+        apply(&mut c, &pod("first", "data", &format!(r#"{large} metadata.finalizers=["example.com/stay"]"#)));
+        apply(&mut c, &format!("pod/second {large}"));
+        assert_eq!(ready_pods(&c), 0);
+        c.delete(deleted, Propagation::Background);
+        c.run_until_within(secs(15), |c| ready_pods(c) == 1);
+    }
+}

@@ -175,7 +175,9 @@ impl Scheduler {
         let pod = read(object, || PodInfo::of(object, &object.fields(pod_info::FIELDS)));
         let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else { return self.lose(key) };
         if !pod.node_name.is_empty() {
-            self.release(key);
+            if self.release(key).is_some() {
+                self.queue.wake_all(self.now);
+            }
             self.queue.remove(key);
             self.pods.remove(key);
             self.assumed.remove(key);
@@ -248,7 +250,12 @@ impl Scheduler {
         let taken = |volume: &ObjectKey| self.reserved.values().any(|other| other.writing.contains(volume));
         let volumes = match Volumes::of(view, &self.cluster, pod, &taken) {
             Ok(volumes) => volumes,
-            Err(why) => return self.refuse(pod, format!("0/{nodes} nodes are available: {why}.")),
+            Err(why) => {
+                if reservation.is_some() {
+                    self.queue.wake_all(self.now);
+                }
+                return self.refuse(pod, format!("0/{nodes} nodes are available: {why}."));
+            }
         };
         let refusals = match self.find(pod, &volumes, rng) {
             Ok(node) => {
