@@ -210,7 +210,7 @@ fn amounts(list: &Value) -> impl Iterator<Item = (String, Quantity)> {
 
 /// The `requests` or `limits` of a whole pod: the peak of its containers or its own `spec.resources`, plus its overhead.
 ///
-/// During a resize a container counts with the larger of its spec and its status. Pass null as `status` for the spec alone.
+/// During a resize a container or pod counts with the larger of its spec and its status. Pass null as `status` for the spec alone.
 pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
     let (mut running, mut peak) = (Amounts::new(), Amounts::new());
     for (containers, statuses) in [("initContainers", "initContainerStatuses"), ("containers", "containerStatuses")] {
@@ -227,7 +227,10 @@ pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
             }
         }
     }
-    peak.extend(amounts(&spec["resources"][list]));
+    for (name, wanted) in amounts(&spec["resources"][list]) {
+        let actual = Quantity::of(&status["resources"][list][&name]).unwrap_or_default();
+        peak.insert(name, wanted.max(actual));
+    }
     for (name, overhead) in amounts(&spec["overhead"]) {
         if list == "requests" || peak.contains_key(&name) {
             let sum = peak.entry(name).or_default();
@@ -235,4 +238,15 @@ pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
         }
     }
     peak
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shrinking_pod_keeps_its_quota_until_its_node_has_resized_it() {
+        let [spec, status] = ["1", "2"].map(|cpu| serde_json::json!({"resources": {"requests": {"cpu": cpu}}}));
+        assert_eq!(pod_total(&spec, &status, "requests")["cpu"].units(), 2);
+    }
 }
