@@ -30,11 +30,7 @@ pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
 
 /// The amount in a JSON string or number; `None` for every other value.
 pub fn quantity(value: &Value) -> Option<Quantity> {
-    match value {
-        Value::String(text) => text.parse().ok(),
-        Value::Number(number) => number.to_string().parse().ok(),
-        _ => None,
-    }
+    Quantity::of(value)
 }
 
 /// The room that a pod takes on its node: `spec.resources` or else its containers' requests, and its overhead.

@@ -31,6 +31,8 @@ impl Scaled {
     /// `None` for a Deployment that is absent, being deleted, or not annotated.
     pub(super) fn of(view: &View, key: &ObjectKey) -> Option<Self> {
         let object = view.object(key).filter(|object| object.metadata().deletion_timestamp.is_none())?;
+        // Few Deployments have the annotation, and connections wait while this index decodes.
+        str::from_utf8(&object.metadata_json()).ok()?.find(ANNOTATION)?;
         let value = view.decode::<Value>(object)?;
         let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
         let status = |name: &str| value["status"][name].as_i64().unwrap_or(0);
