@@ -215,7 +215,7 @@ fn append<W: Write>(
             // A mount point is an empty folder here; its volume has the files.
             match preopens.iter().find(|preopen| Path::new(&preopen.guest) == guest) {
                 Some(mount) => {
-                    append(archive, preopens, &guest, &mount.folder.open()?, Path::new("."), &name, depth + 1)?
+                    append(archive, preopens, &guest, &mount.folder.open()?, Path::new("."), &name, depth + 1)?;
                 }
                 None => append(archive, preopens, &guest, dir, &path.join(&entry), &name, depth + 1)?,
             }
