@@ -175,9 +175,7 @@ impl Scheduler {
         let pod = read(object, || PodInfo::of(object, &object.fields(pod_info::FIELDS)));
         let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else { return self.lose(key) };
         if !pod.node_name.is_empty() {
-            if self.release(key).is_some() {
-                self.queue.wake_all(self.now);
-            }
+            self.release(key);
             self.queue.remove(key);
             self.pods.remove(key);
             self.assumed.remove(key);
@@ -196,7 +194,9 @@ impl Scheduler {
             return;
         }
         if pod.is_going || pod.is_gated || pod.scheduler_name != NAME {
-            self.release(key);
+            if self.release(key).is_some() {
+                self.queue.wake_all(self.now);
+            }
             self.queue.remove(key);
             self.cluster.forget_nomination(key);
             self.pods.remove(key);
