@@ -8,7 +8,7 @@ use crate::harness::{Cluster, Guest, Mask, Options, User, eventually};
 use crate::tests;
 
 tests! {
-    the_commands_of_the_guides_work: [Kubectl],
+    the_commands_of_the_guides_work: [CurrentKubectl],
 }
 
 const NAMESPACE: &str = "shop";
@@ -186,7 +186,10 @@ fn logs(cluster: &User) {
     assert!(stamped.starts_with("20") && stamped.ends_with("Z web v1\n"), "{stamped}");
     assert!(cluster.kubectl("logs deployment/web").ends_with("web v1\n"));
     assert_eq!(cluster.kubectl("logs -l app=web --prefix").lines().count(), 2);
-    assert_eq!(cluster.kubectl_fails("logs single -c other"), "error: container other is not valid for pod single\n");
+    assert_eq!(
+        cluster.kubectl_fails("logs single -c other"),
+        "error: container other is not valid for pod single out of: single\n"
+    );
     assert_eq!(
         cluster.kubectl_fails("logs single --previous"),
         "Error from server (BadRequest): previous terminated container \"single\" in pod \"single\" not found\n"
@@ -364,7 +367,10 @@ fn watching(cluster: &User) {
 }
 
 fn deleting(cluster: &User) {
-    assert_eq!(cluster.kubectl("delete deployment web --cascade=orphan"), "deployment.apps \"web\" deleted\n");
+    assert_eq!(
+        cluster.kubectl("delete deployment web --cascade=orphan"),
+        "deployment.apps \"web\" deleted from shop namespace\n"
+    );
     let sets = || cluster.kubectl("get replicasets -l app=web -o name").lines().count();
     assert!(sets() > 0, "the orphans stay");
     cluster.kubectl("delete replicasets -l app=web --cascade=foreground --timeout=30s");
@@ -376,7 +382,7 @@ fn deleting(cluster: &User) {
         let left = cluster.kubectl("get pods -l app=idle -o name");
         if left.is_empty() { Ok(()) } else { Err(left) }
     });
-    assert_eq!(cluster.kubectl("delete pod single --grace-period=1"), "pod \"single\" deleted\n");
+    assert_eq!(cluster.kubectl("delete pod single --grace-period=1"), "pod \"single\" deleted from shop namespace\n");
     assert_eq!(cluster.kubectl("delete configmap --all").lines().count(), 4);
     assert_eq!(cluster.kubectl(&format!("delete namespace {NAMESPACE} --timeout=30s")), "namespace \"shop\" deleted\n");
     assert_eq!(

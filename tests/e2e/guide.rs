@@ -10,7 +10,7 @@ use crate::harness::{Embedded, Mask, User, eventually, eventually_within, http_g
 use crate::tests;
 
 tests! {
-    a_beginner_deploys_breaks_and_heals_an_application: [Kubectl],
+    a_beginner_deploys_breaks_and_heals_an_application: [CurrentKubectl],
     the_program_of_the_readme_answers_after_the_commands_of_the_readme: [Kubectl],
 }
 
@@ -137,9 +137,9 @@ fn events_tell_what_happened(cluster: &User) {
         Type  Reason  Age  From  Message
         ----  ------  ----  ----  -------
         Normal  Scheduled  AGE  default-scheduler  Successfully assigned default/POD to NODE
-        Normal  Pulled  AGE  kubelet  Container image "coracle.dev/examples/web:v1" already present on machine
-        Normal  Created  AGE  kubelet  Container created
-        Normal  Started  AGE  kubelet  Container started
+        Normal  Pulled  AGE  kubelet  spec.containers{express-api-container}: Container image "coracle.dev/examples/web:v1" already present on machine
+        Normal  Created  AGE  kubelet  spec.containers{express-api-container}: Container created
+        Normal  Started  AGE  kubelet  spec.containers{express-api-container}: Container started
     "#]]
     .assert_eq(&events(cluster, &format!("pod {}", name(&pod)), "Started"));
     expect![[r"
@@ -172,11 +172,11 @@ fn an_image_that_is_not_there_backs_off_and_its_import_heals(cluster: &User) {
         Type  Reason  Age  From  Message
         ----  ------  ----  ----  -------
         Normal  Scheduled  AGE  default-scheduler  Successfully assigned default/POD to NODE
-        Normal  Pulling  AGE  kubelet  Pulling image "localhost:1/express-api:v2.1.1"
-        Warning  Failed  AGE  kubelet  Failed to pull image "localhost:1/express-api:v2.1.1": the registry localhost:1 cannot be asked: error sending request for url (http://localhost:1/v2/express-api/manifests/v2.1.1): client error (Connect): tcp connect error: Connection refused (os error 111); an image can be imported as well: `coracle image import localhost:1/express-api:v2.1.1 FILE`
-        Warning  Failed  AGE  kubelet  Error: ErrImagePull
-        Normal  BackOff  AGE  kubelet  Back-off pulling image "localhost:1/express-api:v2.1.1"
-        Warning  Failed  AGE  kubelet  Error: ImagePullBackOff
+        Normal  Pulling  AGE  kubelet  spec.containers{express-api-container}: Pulling image "localhost:1/express-api:v2.1.1"
+        Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Failed to pull image "localhost:1/express-api:v2.1.1": the registry localhost:1 cannot be asked: error sending request for url (http://localhost:1/v2/express-api/manifests/v2.1.1): client error (Connect): tcp connect error: Connection refused (os error 111); an image can be imported as well: `coracle image import localhost:1/express-api:v2.1.1 FILE`
+        Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Error: ErrImagePull
+        Normal  BackOff  AGE  kubelet  spec.containers{express-api-container}: Back-off pulling image "localhost:1/express-api:v2.1.1"
+        Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Error: ImagePullBackOff
     "#]]
     .assert_eq(&events(cluster, &format!("pod {pod}"), "Error: ImagePullBackOff"));
     let status = cluster.kubectl_fails("rollout status deployment/express-api-deployment --timeout=1s");
@@ -220,10 +220,10 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
         Type  Reason  Age  From  Message
         ----  ------  ----  ----  -------
         Normal  Scheduled  AGE  default-scheduler  Successfully assigned default/POD to NODE
-        Normal  Pulled  AGE (x2 over AGE)  kubelet  Container image "localhost:1/express-api:v2.1.1" already present on machine
-        Normal  Created  AGE (x2 over AGE)  kubelet  Container created
-        Normal  Started  AGE (x2 over AGE)  kubelet  Container started
-        Warning  BackOff  AGE  kubelet  Back-off restarting failed container express-api-container in pod POD_default(UID); what it printed when it first failed: coracle logs POD -c express-api-container --instance first
+        Normal  Pulled  AGE (x2 over AGE)  kubelet  spec.containers{express-api-container}: Container image "localhost:1/express-api:v2.1.1" already present on machine
+        Normal  Created  AGE (x2 over AGE)  kubelet  spec.containers{express-api-container}: Container created
+        Normal  Started  AGE (x2 over AGE)  kubelet  spec.containers{express-api-container}: Container started
+        Warning  BackOff  AGE  kubelet  spec.containers{express-api-container}: Back-off restarting failed container express-api-container in pod POD_default(UID); what it printed when it first failed: coracle logs POD -c express-api-container --instance first
     "#]]
     .assert_eq(&events(cluster, &format!("pod {pod}"), "BackOff"));
     let log = expect![[r#"

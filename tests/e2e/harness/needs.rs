@@ -15,7 +15,7 @@ use super::{address, docker};
 pub(crate) enum Need {
     /// kubectl.
     Kubectl,
-    /// kubectl of the server's version. Another version may encode an object differently.
+    /// kubectl of the server's version. Another version prints other words, and encodes an object differently.
     CurrentKubectl,
     /// Docker Engine at its usual socket, its client, and a static busybox to make images of.
     Docker,
