@@ -148,6 +148,7 @@ impl DockerRuntime {
     /// The pod has no network, or this process cannot enter it: it takes root, and the Engine's own machine.
     pub async fn network_of(&self, sandbox: &Sandbox) -> Result<PodNetwork, String> {
         let docker = self.shared().engine.awaited().await?;
+        let _permit = self.shared().changes.acquire().await.map_err(|_| "the node is stopping")?;
         PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone()).running_sandbox(&docker, sandbox).await?;
         network(self.shared(), &sandbox.pod).await
     }

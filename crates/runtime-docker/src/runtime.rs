@@ -29,7 +29,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
 use crate::pod::{self, PodWorker};
-use crate::shared::{Shared, State, Tracked};
+use crate::shared::{CHANGE_PERMITS, Shared, State, Tracked};
 use crate::{datagrams, exec, inside, labels, logs, machine, network, session, stats, sweep, volume, watch as watcher};
 
 /// Threads for everything: the Engine does the work.
@@ -42,6 +42,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXISTING_WAIT: Duration = Duration::from_secs(5);
 /// How long containers may take to end by themselves when the whole node ends.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+/// How long the shutdown waits for the commands that the Engine is carrying out.
+const CHANGES_WAIT: Duration = Duration::from_secs(20);
 
 /// Containers on Docker Engine.
 ///
@@ -131,7 +133,10 @@ impl DockerRuntime {
     /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is left. Containers are asked to end, and
     /// have three seconds to.
     async fn remove_everything(&self) {
-        let Ok(docker) = self.shared.engine.client() else { return };
+        let Ok(docker) = self.shared.engine.client() else { return self.shared.changes.close() };
+        // The Engine completes a request that its client drops, and the list below would miss that container.
+        let _idle = tokio::time::timeout(CHANGES_WAIT, self.shared.changes.acquire_many(CHANGE_PERMITS)).await;
+        self.shared.changes.close();
         let found = match watcher::list(&self.shared, &docker).await {
             Ok(found) => found,
             Err(error) => return tracing::warn!(error, "containers are left: they cannot be listed"),
@@ -185,8 +190,7 @@ impl DockerRuntime {
                 let (sender, receiver) = mpsc::unbounded_channel();
                 let _ = sender.send(command);
                 vacant.insert(sender);
-                let worker = PodWorker::new(Arc::clone(&self.shared), uid.clone());
-                self.spawn(work(Arc::clone(&self.pods), uid, worker, receiver));
+                self.spawn(work(Arc::clone(&self.pods), Arc::clone(&self.shared), uid, receiver));
             }
             Entry::Vacant(_) => {
                 drop(pods);
@@ -207,7 +211,8 @@ fn temporary_folder(options: &DockerOptions) -> std::io::Result<tempfile::TempDi
     Ok(folder)
 }
 
-async fn work(pods: Pods, uid: Uid, mut worker: PodWorker, mut queue: mpsc::UnboundedReceiver<RuntimeCommand>) {
+async fn work(pods: Pods, shared: Arc<Shared>, uid: Uid, mut queue: mpsc::UnboundedReceiver<RuntimeCommand>) {
+    let mut worker = PodWorker::new(Arc::clone(&shared), uid.clone());
     let mut next = None;
     loop {
         let command = match next.take() {
@@ -217,6 +222,7 @@ async fn work(pods: Pods, uid: Uid, mut worker: PodWorker, mut queue: mpsc::Unbo
                 None => return,
             },
         };
+        let Ok(_permit) = shared.changes.acquire().await else { return };
         next = match command {
             RuntimeCommand::CreateSandbox(sandbox) => worker.create_sandbox(sandbox, &mut queue).await,
             command => {
@@ -456,5 +462,46 @@ impl Drop for DockerRuntime {
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use coracle_node::runtime::Sandbox;
+
+    use super::*;
+    use crate::fake_engine::{FakeEngine, FakeHost};
+
+    #[tokio::test]
+    async fn the_shutdown_removes_a_sandbox_that_the_engine_is_still_creating() {
+        let created = AtomicBool::new(false);
+        let engine = FakeEngine::new(move |request| match request.split('?').next().unwrap() {
+            "POST /containers/create" => {
+                created.store(true, Ordering::Relaxed);
+                (201, br#"{"Id":"late","Warnings":[]}"#.to_vec())
+            }
+            "POST /networks/create" => (201, br#"{"Id":"bridge","Warning":""}"#.to_vec()),
+            "POST /containers/late/start" | "DELETE /containers/late" => (204, Vec::new()),
+            "GET /containers/json" if created.load(Ordering::Relaxed) => (200, br#"[{"Id":"late"}]"#.to_vec()),
+            "GET /containers/json" => (200, b"[]".to_vec()),
+            _ => (404, br#"{"message":"not found"}"#.to_vec()),
+        });
+        let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
+        let (options, folder) =
+            (DockerOptions { socket: engine.socket.clone(), ..options }, tempfile::tempdir().unwrap());
+        let shared = Arc::new(Shared::new(options, folder.path().into(), Arc::new(FakeHost::default())));
+        shared.engine.connect().await.unwrap();
+        let (commands, queue) = mpsc::unbounded_channel();
+        let sandbox = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
+        commands.send(RuntimeCommand::CreateSandbox(sandbox)).unwrap();
+        tokio::spawn(work(Pods::default(), Arc::clone(&shared), "uid".into(), queue));
+        while engine.asked("GET /containers") == 0 {
+            tokio::task::yield_now().await;
+        }
+        let looked = watch::channel(true).1;
+        DockerRuntime { shared, pods: Pods::default(), looked, _temporary: None, threads: None }.shutdown().await;
+        assert_eq!((engine.asked("POST /containers/late/start"), engine.asked("DELETE /containers/late")), (1, 1));
     }
 }

@@ -70,6 +70,9 @@ struct KnownSandbox {
     gate: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// More than a node has pods, so that only the shutdown waits for permits.
+pub(crate) const CHANGE_PERMITS: u32 = 1 << 24;
+
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) options: DockerOptions,
@@ -96,6 +99,8 @@ pub(crate) struct Shared {
     pub(crate) protection_known: tokio::sync::Mutex<bool>,
     /// The network was found or made since the Engine was connected.
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
+    /// A task holds one of its [`CHANGE_PERMITS`] while it changes a pod on the Engine. The shutdown closes it.
+    pub(crate) changes: tokio::sync::Semaphore,
 }
 
 impl Shared {
@@ -116,6 +121,7 @@ impl Shared {
             protects: AtomicBool::new(true),
             protection_known: tokio::sync::Mutex::default(),
             network_ready: tokio::sync::Mutex::new(false),
+            changes: tokio::sync::Semaphore::new(CHANGE_PERMITS as usize),
         }
     }
 
