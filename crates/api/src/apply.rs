@@ -279,7 +279,7 @@ impl Apply<'_> {
             }
         }
         managed.take(&changes);
-        let mine = without_unowned(&mine);
+        let mine = without_unowned(mine);
         if !mine.is_empty() {
             let now = Some(options.time.truncate_to_secs());
             // An apply that changes nothing leaves no trace in time.

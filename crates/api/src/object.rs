@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Map, Value};
 
 use crate::fields::{depth, first_value};
-use crate::{Fields, Gvk, Metadata, ObjectKey, Revision, canonical_json};
+use crate::{Fields, Gvk, Metadata, ObjectKey, Revision, canonical_json, write_canonical_json};
 
 /// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The
 /// API server computes them, so that the store needs no schema.
@@ -67,12 +67,20 @@ impl Object {
     ///
     /// The value must have a `metadata` object with at least a name: the API server has checked that.
     pub fn new(key: ObjectKey, revision: Revision, mut value: Value, attributes: Attributes) -> Self {
-        strip(&mut value);
         let metadata = Metadata::of(&value);
-        let body = Bytes::from(canonical_json(&value));
-        assert!(body.starts_with(BODY_START), "{key} has no metadata");
+        let body = Self::body_of(&mut value);
         let readable = !is_deeper_than(&value, READ_DEPTH_MAX);
         Self { key, revision, metadata, attributes, body, readable }
+    }
+
+    /// The [`Self::body`] of a value, which loses the fields that [`Self::new`] drops.
+    pub fn body_of(value: &mut Value) -> Bytes {
+        strip(value);
+        let mut text = Vec::with_capacity(4096);
+        write_canonical_json(value, &mut text);
+        assert!(text.starts_with(BODY_START), "the object has no metadata");
+        // A body lives long, so it gets no spare capacity.
+        Bytes::copy_from_slice(&text)
     }
 
     /// An object from canonical bytes that [`Self::body`] gave out, as a log or a snapshot carries them.

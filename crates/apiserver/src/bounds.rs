@@ -3,6 +3,7 @@
 //! Controllers and the scheduler share a thread with consensus, and every member keeps every object in memory. So one costly object
 //! stops the cluster, where in Kubernetes it slows one component.
 
+use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Status, canonical_json};
 use serde_json::Value;
 
@@ -48,6 +49,8 @@ const LIMIT_RANGE: Bounds =
 const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
 /// The bytes of all CEL expressions of one claim. Validation compiles each of them.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
+/// The pods of a namespace get their bound in bytes once more for this many nodes. A namespace's admin cannot add nodes.
+const NODES_PER_SHARE: usize = 256;
 
 /// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
@@ -58,10 +61,13 @@ const RESERVED_PREFIX: &str = "$serde_json::private::";
 pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
     let mut causes = Causes::new();
     let mut check = |place: &[&str], bounds: Bounds| {
+        let (new, old) = (at(object, place), old.map(|old| at(old, place)));
+        if new.is_null() {
+            return;
+        }
         for (path, limit) in bounds {
-            let fields = || place.iter().chain([path]).flat_map(|part| part.split('.'));
-            let actual = count(object, fields());
-            if actual > *limit && old.is_none_or(|old| actual > count(old, fields())) {
+            let actual = count(new, path.split('.'));
+            if actual > *limit && old.is_none_or(|old| actual > count(old, path.split('.'))) {
                 causes.too_many(&FieldPath::default().children(place).child(path), actual, *limit);
             }
         }
@@ -90,7 +96,9 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, name, causes.into_vec()));
     }
-    let (used, limit) = (context.view.bytes(resource, &context.path.namespace), context.options.max_namespace_bytes);
+    let shares = if *resource == PODS { 1 + context.view.count(&NODES, None) / NODES_PER_SHARE } else { 1 };
+    let limit = context.options.max_namespace_bytes.saturating_mul(shares);
+    let used = context.view.bytes(resource, &context.path.namespace);
     // Existing objects get more room, so that their statuses go on in a full namespace.
     let grows = |old| used / 2 >= limit && canonical_json(object).len() > canonical_json(old).len();
     if context.resource.namespaced && used >= limit && old.is_none_or(grows) {
@@ -98,6 +106,11 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         return Err(Status::forbidden(resource, name, why));
     }
     Ok(())
+}
+
+/// The value at a path that leads through no list.
+fn at<'a>(object: &'a Value, place: &[&str]) -> &'a Value {
+    place.iter().flat_map(|part| part.split('.')).fold(object, |value, name| &value[name])
 }
 
 fn check_pod(spec: &str, mut check: impl FnMut(&[&str], Bounds)) {
@@ -112,7 +125,7 @@ fn check_pod(spec: &str, mut check: impl FnMut(&[&str], Bounds)) {
 
 fn check_claim(spec: &str, object: &Value, old: Option<&Value>, causes: &mut Causes) {
     let bytes = |claim: &Value| -> usize {
-        let devices = &spec.split('.').fold(claim, |value, name| &value[name])["devices"];
+        let devices = &at(claim, &[spec])["devices"];
         items(devices, "requests")
             .iter()
             .flat_map(|request| items(request, "firstAvailable").iter().chain(request.get("exactly")))

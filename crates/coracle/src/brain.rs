@@ -130,8 +130,10 @@ pub(crate) struct Waits {
     /// Messages that go out when this batch is durable, in order.
     messages: VecDeque<(PersistId, MemberId, PeerMessage)>,
     durable: Option<PersistId>,
-    /// Inputs for the next step, which report unsent messages.
-    lost: Vec<Input>,
+    /// The last batch of a member without a log file. The brain reports it after a round, so that the round's writes share entries.
+    written: Option<PersistId>,
+    /// Inputs for the next step, such as reports of unsent messages.
+    next: Vec<Input>,
     /// The revision and Raft group at the last check of the member list. `placed`: the group was checked after this member caught up.
     listed: Option<(Revision, Membership)>,
     placed: bool,
@@ -148,6 +150,7 @@ impl Brain {
     pub(crate) async fn run(mut self) {
         self.step(Input::Tick);
         loop {
+            self.report_written();
             let message = match self.next().await {
                 Next::Message(message) => Some(*message),
                 Next::Timer => None,
@@ -161,6 +164,7 @@ impl Brain {
                         let Ok(message) = self.inputs.try_recv() else { break };
                         self.take(message);
                     }
+                    self.report_written();
                     // The tasks that send to other members run on this thread.
                     tokio::task::yield_now().await;
                 }
@@ -172,6 +176,12 @@ impl Brain {
         if let Disk::File(wal) = self.disk {
             // It blocks until everything is written.
             let _ = tokio::task::spawn_blocking(move || wal.close()).await;
+        }
+    }
+
+    fn report_written(&mut self) {
+        while let Some(id) = self.waits.written.take() {
+            self.take(Message::Persisted(id));
         }
     }
 
@@ -253,17 +263,10 @@ impl Brain {
         while let Some(input) = inputs.pop() {
             let outputs = self.plane.step(self.clock.now(), input);
             self.publish();
-            let mut durable = None;
             for output in outputs {
-                if let Some(id) = self.carry_out(output) {
-                    durable = Some(id);
-                }
+                self.carry_out(output);
             }
-            if let Some(id) = durable {
-                self.send_until(id);
-                inputs.push(Input::Persisted(id));
-            }
-            inputs.append(&mut self.waits.lost);
+            inputs.append(&mut self.waits.next);
         }
     }
 
@@ -296,16 +299,15 @@ impl Brain {
         });
     }
 
-    /// Executes an output. Returns the id of a batch that is durable at once, because the member has no disk.
-    fn carry_out(&mut self, output: Output) -> Option<PersistId> {
+    fn carry_out(&mut self, output: Output) {
         match output {
             Output::Persist(id, batch) => match &self.disk {
                 Disk::File(wal) => wal.write(id, batch),
                 Disk::Memory(disk) => {
                     disk.write(batch);
-                    return Some(id);
+                    self.waits.written = Some(id);
                 }
-                Disk::None => return Some(id),
+                Disk::None => self.waits.written = Some(id),
             },
             Output::Settled(id, settled) => {
                 if let Some(reply) = self.waits.proposals.remove(&id) {
@@ -348,7 +350,6 @@ impl Brain {
             }
             other => tracing::error!(?other, "an output that this driver does not know"),
         }
-        None
     }
 
     fn answer_read(&mut self, id: ReadId, readable: bool) {
@@ -379,7 +380,7 @@ impl Brain {
             return;
         }
         tracing::trace!(member = self.id.0, ?to, "a message to another member is lost");
-        self.waits.lost.push(match forwarded {
+        self.waits.next.push(match forwarded {
             Some((boot, numbers)) => Input::Peer(to, PeerMessage::Declined { boot, numbers }),
             None => Input::Unreachable(to),
         });
@@ -390,7 +391,7 @@ impl Brain {
         self.process.standing.alone.store(membership.members() == [self.id], Ordering::Relaxed);
     }
 
-    fn save_snapshot(&self, index: u64, term: u64, view: View) {
+    fn save_snapshot(&mut self, index: u64, term: u64, view: View) {
         match &self.disk {
             Disk::File(wal) => wal.save(Saving { index, term, state: Box::new(move || view.snapshot()) }),
             Disk::Memory(disk) => {
@@ -402,7 +403,8 @@ impl Brain {
                     }
                 });
             }
-            Disk::None => {}
+            // The only member never reads a snapshot, but Raft drops no entry without one.
+            Disk::None => self.waits.next.push(Input::SnapshotSaved { index, term }),
         }
     }
 
@@ -477,4 +479,24 @@ enum Next {
     Message(Box<Message>),
     Timer,
     Stop,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_single_member_in_memory_drops_its_applied_entries() {
+        let cluster = crate::Cluster::builder().nodes(0).start().await.unwrap();
+        for name in ["a", "b", "c"] {
+            let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"large": "x".repeat(600_000)}});
+            cluster.apply(&map.to_string()).await.unwrap();
+        }
+        let (reply, status) = oneshot::channel();
+        cluster.process().brain.send(Message::Status(reply)).await.unwrap();
+        assert!(status.await.unwrap().first > 1);
+        cluster.shutdown().await;
+    }
 }

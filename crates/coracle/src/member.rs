@@ -55,6 +55,9 @@ use crate::quorum::Quorum;
 use crate::seat::Seat;
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
+/// The bytes of log after which a single member in memory drops its applied entries.
+const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
+
 /// How long a shutdown waits for a task before it is dropped.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
 
@@ -185,7 +188,7 @@ impl Member {
     pub(crate) fn begin(site: &Site, id: MemberId, address: Option<SocketAddr>) -> Result<Self, Error> {
         let mut rng = site.rng();
         let options = Arc::new(site.server_options(address));
-        let plane_options = ControlPlaneOptions {
+        let mut plane_options = ControlPlaneOptions {
             raft: site.raft(id),
             autopilot: AutopilotOptions::default(),
             server: Arc::clone(&options),
@@ -208,7 +211,11 @@ impl Member {
                 let restored = disk.found().map(|found| restart::in_memory(found, &store));
                 (Disk::Memory(disk), restored)
             }
-            (None, None) => (Disk::None, None),
+            (None, None) => {
+                // No peer and no restart reads this log, and its snapshots cost nothing.
+                (plane_options.snapshot_after, plane_options.raft.tail) = (UNREAD_LOG_BYTES_MAX, 0);
+                (Disk::None, None)
+            }
         };
         let plane = ControlPlane::new(site.clock.now(), plane_options, restored);
         // Until it hears a leader, the control plane may lack acknowledged writes.

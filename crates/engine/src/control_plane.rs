@@ -497,7 +497,9 @@ impl ControlPlane {
     fn snapshot(&mut self, out: &mut Vec<Output>) {
         // A large log may be unapplied right after a start. Saving now would only repeat the last snapshot.
         let nothing_new = self.applied.0 <= self.saved;
-        let due = self.log_bytes >= self.options.snapshot_after || self.snapshot_wanted;
+        // A snapshot costs as much as the state is large, so a larger state waits for a longer log.
+        let factor = (self.view.total_bytes() / SNAPSHOT_AFTER_BYTES).max(1);
+        let due = self.log_bytes >= self.options.snapshot_after.saturating_mul(factor) || self.snapshot_wanted;
         if !due || self.snapshotting || nothing_new {
             return;
         }

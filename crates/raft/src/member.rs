@@ -350,8 +350,8 @@ impl Member {
             self.memberships.pop_front();
         }
         let pointer = SnapshotPointer { mark, membership: self.memberships[0].1.clone() };
-        let keep_from = mark.index.saturating_sub(self.config.tail);
         let log = self.node.mut_store();
+        let keep_from = log.before_tail(mark.index, self.config.tail, io::TAIL_BYTES_MAX);
         log.set_snapshot(pointer.clone());
         log.compact(keep_from);
         self.hand_over(WalBatch { snapshot: Some(pointer), compact_to: Some(keep_from), ..WalBatch::default() });

@@ -37,6 +37,9 @@ pub struct Status {
     pub commit: u64,
     /// The highest index that it has applied.
     pub applied: u64,
+    /// The first index of its log.
+    #[serde(default)]
+    pub first: u64,
     /// The last index of its log.
     pub last: u64,
     /// The group, as of the last applied entry.
@@ -92,6 +95,7 @@ pub(crate) fn status(id: MemberId, node: &RawNode<Log>, membership: &Membership)
         leader: (raft.leader_id != 0).then_some(MemberId(raft.leader_id)),
         commit: raft.raft_log.committed,
         applied: raft.raft_log.applied,
+        first: raft.raft_log.first_index(),
         last,
         membership: membership.clone(),
         peers,

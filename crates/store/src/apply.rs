@@ -1,4 +1,4 @@
-//! One transaction on one root: either refused, or a new root and its changes.
+//! One transaction on one root: either refused, or the edits that lead to the next root.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use bytes::Bytes;
 use coracle_api::{Attributes, Object, ObjectKey, Revision, canonical_json};
 use serde_json::Value;
 
+use crate::pools::Pools;
 use crate::root::Root;
 use crate::settlement::{charged, write_at};
 use crate::{Applied, Change, Precondition, Refused, Settlement, Transaction, Write};
@@ -15,8 +16,16 @@ use crate::{Applied, Change, Precondition, Refused, Settlement, Transaction, Wri
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) applied: Applied,
-    /// The new root and the changes that led to it; `None` when nothing changed.
-    pub(crate) step: Option<(Root, Vec<Change>)>,
+    /// `None` when nothing changes.
+    pub(crate) edits: Option<Edits>,
+}
+
+/// The difference between a revision and the next one.
+#[derive(Debug)]
+pub(crate) struct Edits {
+    pub(crate) pools: Pools,
+    /// Each key once, with its new object; `None` removes the object.
+    pub(crate) objects: Vec<(ObjectKey, Option<Arc<Object>>)>,
 }
 
 /// Tries a transaction; the root given is not touched.
@@ -30,8 +39,8 @@ pub(crate) fn attempt(root: &Root, term: u64, transaction: &Transaction) -> Resu
     check_keys(&transaction.writes)?;
     let mut draft = Draft {
         revision: Revision(root.revision.0 + 1),
-        root: root.clone(),
-        changes: Vec::new(),
+        root,
+        edits: Edits { pools: root.pools.clone(), objects: Vec::new() },
         pools_changed: false,
         settled: BTreeMap::new(),
     };
@@ -42,7 +51,7 @@ pub(crate) fn attempt(root: &Root, term: u64, transaction: &Transaction) -> Resu
     for (index, write) in transaction.writes.iter().enumerate() {
         objects.push(draft.write(index, write)?);
     }
-    Ok(draft.finish(root.revision, objects))
+    Ok(draft.finish(objects))
 }
 
 fn check_preconditions(root: &Root, preconditions: &[Precondition]) -> Result<(), Refused> {
@@ -69,11 +78,11 @@ fn check_keys(writes: &[Write]) -> Result<(), Refused> {
     }
 }
 
-/// The root as it is being changed.
-struct Draft {
+/// The edits so far. The root stays as it is, so a refusal has nothing to undo.
+struct Draft<'a> {
     revision: Revision,
-    root: Root,
-    changes: Vec<Change>,
+    root: &'a Root,
+    edits: Edits,
     pools_changed: bool,
     /// The settled values for each `Put`, by its index.
     settled: BTreeMap<usize, Vec<Settled>>,
@@ -85,7 +94,7 @@ struct Settled {
     value: Value,
 }
 
-impl Draft {
+impl Draft<'_> {
     fn settle(&mut self, settlement: &Settlement, writes: &[Write]) -> Result<(), Refused> {
         match settlement {
             Settlement::NotTerminating(key) => match self.root.object(key) {
@@ -101,7 +110,7 @@ impl Draft {
                     return Err(malformed());
                 }
                 let step = render.step().ok_or_else(malformed)?;
-                let chosen = self.root.pools.allocate(pool, step, owner, *want)?;
+                let chosen = self.edits.pools.allocate(pool, step, owner, *want)?;
                 self.pools_changed |= chosen.is_new;
                 let value = render.value(chosen.value).ok_or_else(malformed)?;
                 let settled = Settled { pointers: pointers.clone(), attribute: attribute.clone(), value };
@@ -110,14 +119,16 @@ impl Draft {
             }
             Settlement::Charge { key, amounts } => {
                 let object = self.root.object(key).cloned().ok_or_else(|| Refused::Gone(key.clone()))?;
-                if object.revision() == self.revision || writes.iter().any(|write| write.key() == key) {
+                if self.edits.objects.iter().any(|(charged, _)| charged == key)
+                    || writes.iter().any(|write| write.key() == key)
+                {
                     return Err(Refused::Malformed(key.clone()));
                 }
                 let value = charged(object.body(), amounts).ok_or_else(|| Refused::Modified(key.clone()))?;
                 self.put(key, canonical_json(&value).into(), object.attributes().clone()).map(drop)
             }
             Settlement::Release { pool, owner, value } => {
-                self.pools_changed |= self.root.pools.release(pool, owner, *value);
+                self.pools_changed |= self.edits.pools.release(pool, owner, *value);
                 Ok(())
             }
         }
@@ -147,24 +158,22 @@ impl Draft {
         let new = Object::from_body(key.clone(), self.revision, body, attributes);
         let new = Arc::new(new.map_err(|error| Refused::Malformed(error.key))?);
         tell_unreadable(&new);
-        let old = self.root.put(new.clone(), self.revision);
-        self.changes.push(Change { revision: self.revision, old, new: Some(new.clone()) });
+        self.edits.objects.push((key.clone(), Some(new.clone())));
         Ok(new)
     }
 
     fn delete(&mut self, key: &ObjectKey) -> Option<Arc<Object>> {
-        let old = self.root.remove(key, self.revision)?;
-        self.pools_changed |= self.root.pools.release_all(key);
-        self.changes.push(Change::deletion(&old, self.revision));
+        let old = self.root.object(key)?.clone();
+        self.pools_changed |= self.edits.pools.release_all(key);
+        self.edits.objects.push((key.clone(), None));
         Some(old)
     }
 
-    fn finish(mut self, before: Revision, objects: Vec<Option<Arc<Object>>>) -> Outcome {
-        if self.changes.is_empty() && !self.pools_changed {
-            return Outcome { applied: Applied { revision: before, objects }, step: None };
+    fn finish(self, objects: Vec<Option<Arc<Object>>>) -> Outcome {
+        if self.edits.objects.is_empty() && !self.pools_changed {
+            return Outcome { applied: Applied { revision: self.root.revision, objects }, edits: None };
         }
-        self.root.revision = self.revision;
-        Outcome { applied: Applied { revision: self.revision, objects }, step: Some((self.root, self.changes)) }
+        Outcome { applied: Applied { revision: self.revision, objects }, edits: Some(self.edits) }
     }
 }
 

@@ -20,6 +20,8 @@ pub(crate) struct Root {
     /// Everything up to here was declared forgotten, of every resource.
     pub(crate) compacted: Revision,
     pub(crate) pools: Pools,
+    /// The bytes of all bodies.
+    pub(crate) bytes: usize,
     /// Resource (its `Display` form) and attribute of every attribute index, as the options name them.
     indexed: Arc<[(String, String)]>,
     /// A resource stays here when its last object is gone, for its last change: there are as many as kinds were ever stored.
@@ -60,6 +62,7 @@ impl Root {
             revision: Revision(0),
             compacted: Revision(0),
             pools: Pools::default(),
+            bytes: 0,
             indexed: indexed.into(),
             tables: OrdMap::new(),
             owned: OrdMap::new(),
@@ -98,6 +101,7 @@ impl Root {
         let table = self.table_mut(&object.key().resource);
         table.last_change = revision;
         let old = table.put(&object);
+        self.bytes = self.bytes + object.body().len() - old.as_ref().map_or(0, |old| old.body().len());
         match &old {
             Some(old) if same_references(old, &object) => {}
             old => {
@@ -110,12 +114,26 @@ impl Root {
         old
     }
 
+    /// [`Self::put`], or [`Self::remove`] without an object.
+    pub(crate) fn replace(
+        &mut self,
+        key: &ObjectKey,
+        object: Option<Arc<Object>>,
+        revision: Revision,
+    ) -> Option<Arc<Object>> {
+        match object {
+            Some(object) => self.put(object, revision),
+            None => self.remove(key, revision),
+        }
+    }
+
     /// Takes an object away; `revision` is the change's. Returns the old object.
     pub(crate) fn remove(&mut self, key: &ObjectKey, revision: Revision) -> Option<Arc<Object>> {
         self.object(key)?;
         let table = self.table_mut(&key.resource);
         table.last_change = revision;
         let old = table.remove(key)?;
+        self.bytes -= old.body().len();
         self.unlink(&old);
         Some(old)
     }
@@ -306,6 +324,7 @@ impl Root {
             again.touch(resource, table.last_change);
         }
         assert_eq!(again.tables, self.tables);
+        assert_eq!(again.bytes, self.bytes);
         assert_eq!(again.owned, self.owned);
         assert_eq!(again.uids, self.uids);
     }

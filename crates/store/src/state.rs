@@ -19,7 +19,8 @@ use crate::{Applied, Entry, Refused, Transaction, View, codec};
 pub struct StoreOptions {
     /// How long the window keeps a change.
     pub window: Duration,
-    /// How many bytes the window keeps at most: bodies, and an estimated overhead for each change.
+    /// How many bytes the window keeps at most: bodies, and an estimated overhead for each change. The bound grows to a
+    /// quarter of the state's bytes.
     pub window_bytes: usize,
     /// How many bytes the typed views in the cache take at most, each estimated at four times its body.
     pub cache_bytes: usize,
@@ -61,7 +62,7 @@ impl Store {
     /// An empty store.
     pub fn new(options: StoreOptions) -> Self {
         let root = Arc::new(Root::new(&options.indexed));
-        let window = Window::starting_at(root.clone(), Timestamp::EPOCH, root.revision);
+        let window = Window::starting_at(&root, Timestamp::EPOCH, root.revision);
         Self::from_parts(options, Timestamp::EPOCH, root, window)
     }
 
@@ -73,16 +74,19 @@ impl Store {
     /// Applies one entry of the log, made in `term`; one result for each of its transactions.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Vec<Result<Applied, Refused>> {
         self.time = self.time.max(entry.time);
+        let before = self.root.revision;
         let results = entry.transactions.iter().map(|transaction| self.apply_one(term, transaction)).collect();
-        Arc::make_mut(&mut self.window).trim(self.time, self.options.window, self.options.window_bytes);
+        // An expired watcher lists everything again, so a larger state gets a larger window.
+        let bytes_max = self.options.window_bytes.max(self.root.bytes / 4);
+        // The leader's controllers have yet to read this entry's changes.
+        Arc::make_mut(&mut self.window).trim(self.time, self.options.window, bytes_max, before);
         results
     }
 
     fn apply_one(&mut self, term: u64, transaction: &Transaction) -> Result<Applied, Refused> {
         let outcome = attempt(&self.root, term, transaction)?;
-        if let Some((root, changes)) = outcome.step {
-            self.root = Arc::new(root);
-            Arc::make_mut(&mut self.window).push(self.time, self.root.clone(), changes);
+        if let Some(edits) = outcome.edits {
+            Arc::make_mut(&mut self.window).advance(Arc::make_mut(&mut self.root), self.time, edits);
         }
         Ok(outcome.applied)
     }
@@ -99,7 +103,7 @@ impl Store {
         root.revision = Revision(root.revision.0.saturating_add(by));
         root.compacted = root.revision;
         self.root = Arc::new(root);
-        self.window = Arc::new(Window::starting_at(self.root.clone(), self.time, self.root.revision));
+        self.window = Arc::new(Window::starting_at(&self.root, self.time, self.root.revision));
     }
 
     /// The store that a snapshot holds.

@@ -123,6 +123,11 @@ impl View {
         self.root.table(resource).map_or(0, |table| table.bytes(namespace))
     }
 
+    /// The bytes of all stored bodies.
+    pub fn total_bytes(&self) -> usize {
+        self.root.bytes
+    }
+
     /// The resources that have objects.
     pub fn resources(&self) -> Vec<GroupResource> {
         let used = self.root.tables().filter(|(_, table)| table.count(None) > 0);
@@ -174,9 +179,9 @@ impl View {
         if revision == self.root.revision {
             return Ok(self.clone());
         }
-        let step = self.window.at(revision)?;
-        let window = Window::starting_at(step.root.clone(), step.time, revision);
-        Ok(Self::new(step.root.clone(), step.time, Arc::new(window), self.cache.clone()))
+        let (root, time) = self.window.at(revision, &self.root)?;
+        let window = Window::starting_at(&root, time, revision);
+        Ok(Self::new(Arc::new(root), time, Arc::new(window), self.cache.clone()))
     }
 
     /// The changes of a resource after a revision, oldest first, up to this view's revision. Each transaction's changes

@@ -1,4 +1,4 @@
-//! The watch window: the latest changes of every resource, and the root of every revision that made them.
+//! The watch window: the latest changes of every resource, and the way back to the root of every revision that made them.
 //!
 //! It is bounded by bytes and by the time of entries, and is trimmed from the oldest revision on. Every member trims alike,
 //! because it looks at nothing but entries and options.
@@ -6,16 +6,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::{GroupResource, Object, Revision};
+use coracle_api::{GroupResource, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
 use imbl::{OrdMap, Vector};
 
+use crate::apply::Edits;
+use crate::pools::Pools;
 use crate::root::Root;
 use crate::{Change, Expired};
 
-/// The overhead of a step and of each change: unshared nodes of the persistent maps, and the data parsed from the object.
-/// A step of one change was measured at 6.5 KiB. Without it a window of small objects would take many times its bound.
+/// The estimated overhead of a step, and that of each change: the data parsed from the object. Without them a window of small objects
+/// would take many times its bound.
+const STEP_OVERHEAD: usize = 512;
 const CHANGE_OVERHEAD: usize = 3072;
+/// The revisions between two kept roots. A kept root makes the next write copy its path through every map, so most steps keep none.
+const ROOT_EVERY: u64 = 256;
 
 /// The kept past of a store.
 #[derive(Clone, Debug)]
@@ -31,10 +36,22 @@ pub(crate) struct Window {
 /// One changing transaction.
 #[derive(Debug)]
 pub(crate) struct Step {
+    pub(crate) revision: Revision,
     pub(crate) time: Timestamp,
-    pub(crate) root: Arc<Root>,
-    resources: Vec<Arc<GroupResource>>,
+    root: Option<Root>,
+    /// The pools after this step.
+    pools: Pools,
+    pub(crate) replaced: Vec<Replaced>,
     bytes: usize,
+}
+
+/// The state of one key before a step.
+#[derive(Debug)]
+pub(crate) struct Replaced {
+    pub(crate) key: ObjectKey,
+    pub(crate) object: Option<Arc<Object>>,
+    /// The last change of the key's resource.
+    last_change: Revision,
 }
 
 /// The changes of one resource.
@@ -47,38 +64,48 @@ struct ResourceWindow {
 
 impl Window {
     /// A window that starts at a root.
-    pub(crate) fn starting_at(root: Arc<Root>, time: Timestamp, compacted: Revision) -> Self {
-        let step = Step { time, root, resources: Vec::new(), bytes: 0 };
+    pub(crate) fn starting_at(root: &Root, time: Timestamp, compacted: Revision) -> Self {
+        let (revision, pools) = (root.revision, root.pools.clone());
+        let step = Step { revision, time, root: None, pools, replaced: Vec::new(), bytes: 0 };
         Self { steps: Vector::unit(Arc::new(step)), changes: OrdMap::new(), compacted, bytes: 0 }
     }
 
-    /// Adds the changes of one transaction.
-    pub(crate) fn push(&mut self, time: Timestamp, root: Arc<Root>, changes: Vec<Change>) {
-        let mut resources: Vec<Arc<GroupResource>> = Vec::new();
-        let mut bytes = CHANGE_OVERHEAD;
-        for change in changes {
-            let Some(object) = change.object() else { continue };
-            bytes += object.body().len() + CHANGE_OVERHEAD;
-            let resource = self.resource(&object.key().resource);
-            if !resources.contains(&resource) {
-                resources.push(resource.clone());
-            }
+    /// Takes the latest root to its next revision, and keeps the changes.
+    pub(crate) fn advance(&mut self, root: &mut Root, time: Timestamp, edits: Edits) {
+        let revision = Revision(root.revision.0 + 1);
+        (root.revision, root.pools) = (revision, edits.pools.clone());
+        let (mut replaced, mut bytes) = (Vec::with_capacity(edits.objects.len()), STEP_OVERHEAD);
+        for (key, new) in edits.objects {
+            let last_change = root.last_change(&key.resource);
+            let old = root.replace(&key, new.clone(), revision);
+            let Some(object) = new.as_ref().or(old.as_ref()) else { continue };
+            // The window keeps the old object alive, which may be the larger one.
+            bytes += object.body().len().max(old.as_ref().map_or(0, |old| old.body().len())) + CHANGE_OVERHEAD;
+            let change = if new.is_some() {
+                Change { revision, old: old.clone(), new }
+            } else {
+                Change::deletion(object, revision)
+            };
+            let resource = self.resource(&key.resource);
             Arc::make_mut(self.changes.entry(resource).or_default()).changes.push_back(change);
+            replaced.push(Replaced { key, object: old, last_change });
         }
         self.bytes += bytes;
-        self.steps.push_back(Arc::new(Step { time, root, resources, bytes }));
+        let root = revision.0.is_multiple_of(ROOT_EVERY).then(|| root.clone());
+        self.steps.push_back(Arc::new(Step { revision, time, root, pools: edits.pools, replaced, bytes }));
     }
 
-    /// Drops the steps beyond the bounds. The latest state always stays.
-    pub(crate) fn trim(&mut self, now: Timestamp, kept: Duration, bytes_max: usize) {
-        while let Some(next) = self.steps.get(1)
+    /// Drops the steps beyond the bounds, up to revision `through` at most. The latest state always stays.
+    pub(crate) fn trim(&mut self, now: Timestamp, kept: Duration, bytes_max: usize, through: Revision) {
+        while let Some(next) = self.steps.get(1).cloned()
+            && next.revision <= through
             && (self.bytes > bytes_max || next.time + kept < now)
         {
             self.bytes -= next.bytes;
-            let (revision, resources) = (next.root.revision, next.resources.clone());
+            let revision = next.revision;
             self.steps.pop_front();
-            for resource in resources {
-                let Some(window) = self.changes.get_mut(&resource) else { continue };
+            for Replaced { key, .. } in &next.replaced {
+                let Some(window) = self.changes.get_mut(&key.resource) else { continue };
                 let window = Arc::make_mut(window);
                 window.floor = revision;
                 while window.changes.front().is_some_and(|change| change.revision <= revision) {
@@ -93,13 +120,20 @@ impl Window {
         &self.steps
     }
 
-    /// The state at a revision.
-    pub(crate) fn at(&self, revision: Revision) -> Result<&Arc<Step>, Expired> {
-        let oldest = self.steps.front().map_or(revision, |step| step.root.revision);
-        match self.steps.binary_search_by_key(&revision, |step| step.root.revision) {
-            Ok(index) => Ok(&self.steps[index]),
-            Err(_) => Err(Expired { asked: revision, oldest }),
+    /// The state at a revision, and its time. The window undoes the steps from the next kept root, or from `latest`.
+    pub(crate) fn at(&self, revision: Revision, latest: &Root) -> Result<(Root, Timestamp), Expired> {
+        let oldest = self.steps.front().map_or(revision, |step| step.revision);
+        let found = self.steps.binary_search_by_key(&revision, |step| step.revision);
+        let wanted = found.map_err(|_| Expired { asked: revision, oldest })?;
+        let kept = (wanted..self.steps.len()).find_map(|index| Some((index, self.steps[index].root.as_ref()?)));
+        let (from, root) = kept.unwrap_or((self.steps.len() - 1, latest));
+        let mut root = root.clone();
+        for replaced in (wanted + 1..=from).flat_map(|index| &self.steps[index].replaced).rev() {
+            root.replace(&replaced.key, replaced.object.clone(), replaced.last_change);
         }
+        let step = &self.steps[wanted];
+        (root.revision, root.pools) = (revision, step.pools.clone());
+        Ok((root, step.time))
     }
 
     /// The changes of a resource after a revision.
@@ -113,16 +147,7 @@ impl Window {
             return Ok(Vec::new());
         }
         let first = window.partition(after);
-        Ok(window.changes.skip(first).into_iter().collect())
-    }
-
-    /// The changes of one step.
-    pub(crate) fn changes_of(&self, step: &Step) -> impl Iterator<Item = &Change> {
-        let revision = step.root.revision;
-        step.resources.iter().filter_map(|resource| self.changes.get(resource)).flat_map(move |window| {
-            let first = window.partition(Revision(revision.0.saturating_sub(1)));
-            (first..).map_while(|index| window.changes.get(index)).take_while(move |change| change.revision == revision)
-        })
+        Ok(window.changes.focus().narrow(first..).into_iter().cloned().collect())
     }
 
     /// The revision of the last trimmed change of every resource that is in the window.

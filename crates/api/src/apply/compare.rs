@@ -108,6 +108,10 @@ fn maps(
     let mut out = Difference::default();
     let mut part = |name: &String, old_value: Option<&Value>, new_value: Option<&Value>| {
         let child = parts.child(name);
+        // Each level repeats this comparison, so only declared fields get it: their depth is the schema's.
+        if child.field.is_some() && old_value == new_value {
+            return;
+        }
         let implied = child.field.and_then(implied);
         let old_value = old_value.or(if old.is_some() { implied } else { None });
         let new_value = new_value.or(if new.is_some() { implied } else { None });

@@ -140,22 +140,34 @@ impl FieldSet {
     /// The paths of this set that the other lacks. Children of the other's paths stay.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        self.filter(|node| {
-            Some(match other.find(&node.element) {
-                None => (node.member, node.children.clone()),
-                Some(theirs) => (node.member && !theirs.member, node.children.difference(&theirs.children)),
-            })
-        })
+        let mut rest = self.clone();
+        rest.subtract(other);
+        rest
+    }
+
+    /// [`Self::difference`] in place.
+    pub(super) fn subtract(&mut self, other: &Self) {
+        self.nodes.retain_mut(|node| {
+            if let Some(theirs) = other.find(&node.element) {
+                node.member &= !theirs.member;
+                node.children.subtract(&theirs.children);
+            }
+            node.is_needed()
+        });
     }
 
     /// The paths of this set that are neither in the other nor under a path of the other.
     #[must_use]
-    pub fn difference_with_children(&self, other: &Self) -> Self {
-        self.filter(|node| match other.find(&node.element) {
-            None => Some((node.member, node.children.clone())),
-            Some(theirs) if theirs.member => None,
-            Some(theirs) => Some((node.member, node.children.difference_with_children(&theirs.children))),
-        })
+    pub fn difference_with_children(mut self, other: &Self) -> Self {
+        self.nodes.retain_mut(|node| match other.find(&node.element) {
+            None => true,
+            Some(theirs) if theirs.member => false,
+            Some(theirs) => {
+                node.children = std::mem::take(&mut node.children).difference_with_children(&theirs.children);
+                node.is_needed()
+            }
+        });
+        self
     }
 
     fn filter(&self, keep: impl Fn(&Node) -> Option<(bool, Self)>) -> Self {

@@ -202,7 +202,8 @@ impl Managed {
     pub(super) fn take(&mut self, write: &Changes) {
         self.entries.retain(|_, entry| {
             let Comparison { changed, removed } = write.of(entry);
-            entry.fields = entry.fields.difference(changed).difference(removed);
+            entry.fields.subtract(changed);
+            entry.fields.subtract(removed);
             !entry.fields.is_empty()
         });
     }
@@ -388,7 +389,7 @@ pub(super) fn compare_owned(
         comparison.changed = comparison.changed.difference_with_children(reset);
         comparison.removed = comparison.removed.difference_with_children(reset);
     }
-    Comparison { changed: without_unowned(&comparison.changed), removed: without_unowned(&comparison.removed) }
+    Comparison { changed: without_unowned(comparison.changed), removed: without_unowned(comparison.removed) }
 }
 
 /// The fields that a write through this path can never change.
@@ -400,8 +401,9 @@ pub(super) fn reset_fields(subresource: &str, status_subresource: bool) -> Optio
     }
 }
 
-pub(super) fn without_unowned(set: &FieldSet) -> FieldSet {
-    set.difference(&UNOWNED)
+pub(super) fn without_unowned(mut set: FieldSet) -> FieldSet {
+    set.subtract(&UNOWNED);
+    set
 }
 
 /// `[]` and `[{}]`.
@@ -434,12 +436,10 @@ pub(super) fn set_managed_fields(object: &mut Value, list: Option<Value>) {
 /// If so, `new` gets the live object's managed fields, so that it is not written and clients see no new times.
 pub fn keep_times_if_unchanged(live: &Value, new: &mut Value) -> bool {
     let (Some(old), Some(now)) = (live.as_object(), new.as_object()) else { return live == new };
+    // The metadata comes last, because comparing managed fields decodes them.
     let same_body = old.len() == now.len()
-        && old.iter().all(|(name, value)| match now.get(name) {
-            Some(other) if name == "metadata" => same_metadata(value, other),
-            Some(other) => value == other,
-            None => false,
-        });
+        && old.iter().all(|(name, value)| now.get(name).is_some_and(|other| name == "metadata" || value == other))
+        && same_metadata(&live["metadata"], &new["metadata"]);
     if same_body {
         set_managed_fields(new, managed_fields(live).cloned());
     }

@@ -107,7 +107,8 @@ impl PathElement {
                 out
             }
             Self::Key(keys) => {
-                let mut out = String::from("k:{");
+                let mut out = String::with_capacity(64);
+                out.push_str("k:{");
                 for (index, (name, value)) in keys.iter().enumerate() {
                     if index > 0 {
                         out.push(',');

@@ -74,5 +74,8 @@ pub(crate) fn set(value: &mut Value, field: &str, to: impl Into<Value>) {
 
 /// Restores a field's old value, or its absence.
 pub(crate) fn restore(value: &mut Value, old: &Value, field: &str) {
-    set(value, field, old.get(field).cloned().unwrap_or_default());
+    // Comparing is cheaper than copying, and most clients leave such a field alone.
+    if old[field].is_null() || value[field] != old[field] {
+        set(value, field, old[field].clone());
+    }
 }

@@ -28,8 +28,8 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     admission::validate(context, &binding, None)?;
     let pod_key = ObjectKey::new(PODS, &context.path.namespace, &name);
     let old = context.view.object(&pod_key).ok_or_else(|| Status::not_found(&PODS, &name))?;
-    check_pod(old, &binding)?;
     let mut pod = old.value(Some(&POD));
+    check_pod(old, &pod, &binding)?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     add_topology(context.view, &node, &mut binding);
     pod["spec"]["nodeName"] = node.into();
@@ -76,7 +76,7 @@ fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
     }
 }
 
-fn check_pod(pod: &Arc<Object>, binding: &Value) -> Result<(), Status> {
+fn check_pod(pod: &Arc<Object>, value: &Value, binding: &Value) -> Result<(), Status> {
     let name = &*pod.key().name;
     let conflict = |why: String| Err(Status::conflict(&BINDINGS, name, why));
     let stated = |field: &str| binding["metadata"][field].as_str().filter(|text| !text.is_empty());
@@ -93,7 +93,6 @@ fn check_pod(pod: &Arc<Object>, binding: &Value) -> Result<(), Status> {
     if pod.metadata().deletion_timestamp.is_some() {
         return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
     }
-    let value = pod.value(None);
     if let Some(node) = value["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }

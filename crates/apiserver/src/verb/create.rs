@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::{DEPTH_MAX, Object, ObjectKey, Reason, Revision, Status, is_deeper_than};
+use coracle_api::{DEPTH_MAX, Object, ObjectKey, Reason, Status, is_deeper_than};
 use coracle_store::{Precondition, Settlement, Transaction, Write};
 use serde_json::{Map, Value};
 
@@ -135,15 +135,15 @@ pub(crate) fn states_version(value: &Value) -> bool {
 /// # Errors
 ///
 /// 400 where the value nests deeper than readers can follow, 413 where its JSON is larger than a client could send back.
-pub(crate) fn put(strategy: &Rules, key: &ObjectKey, value: Value) -> Result<Transaction, Status> {
+pub(crate) fn put(strategy: &Rules, key: &ObjectKey, mut value: Value) -> Result<Transaction, Status> {
     check_storable(&value)?;
     let attributes = strategy.attributes(&value);
-    let object = Object::new(key.clone(), Revision::default(), value, attributes);
-    if object.body().len() > STORED_BYTES_MAX {
+    let body = Object::body_of(&mut value);
+    if body.len() > STORED_BYTES_MAX {
         let message = format!("Request entity too large: limit is {STORED_BYTES_MAX}");
         return Err(Status::failure(413, Some(Reason::RequestEntityTooLarge), message));
     }
-    let write = Write::Put { key: key.clone(), body: object.body().clone(), attributes: object.attributes().clone() };
+    let write = Write::Put { key: key.clone(), body, attributes };
     Ok(Transaction { writes: vec![write], ..Transaction::default() })
 }
 

@@ -99,6 +99,22 @@ fn a_full_namespace_takes_no_more_until_objects_shrink_or_go() {
 }
 
 #[test]
+fn a_namespace_has_room_for_more_pods_in_a_cluster_of_more_nodes() {
+    let mut server = Server::new();
+    let pods = "/api/v1/namespaces/default/pods";
+    let pod = json!({"metadata": {"generateName": "p", "annotations": {"large": "x".repeat(10_000)}},
+        "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let options = Arc::make_mut(&mut server.options);
+    (options.max_namespace_bytes, options.pod_prefix) = (10_000, 15);
+    server.ok(Method::Post, pods, pod.clone());
+    assert_eq!(server.fails(Method::Post, pods, pod.clone()).0, 403);
+    for _ in 0..256 {
+        server.ok(Method::Post, "/api/v1/nodes", json!({"metadata": {"generateName": "n"}}));
+    }
+    server.ok(Method::Post, pods, pod);
+}
+
+#[test]
 fn a_role_that_multiplies_out_to_too_many_permissions_is_refused_unexpanded() {
     let mut server = Server::new();
     let group = "rbac.authorization.k8s.io";

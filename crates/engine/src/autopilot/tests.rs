@@ -25,6 +25,7 @@ impl Setting {
             leader: Some(leader),
             commit: 100,
             applied: 100,
+            first: 1,
             last: 100,
             membership,
             peers,

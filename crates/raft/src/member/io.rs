@@ -12,6 +12,8 @@ pub(super) const TICKS_PER_HEARTBEAT: u32 = 10;
 
 /// The default number of entries kept behind a snapshot.
 pub(super) const TAIL_ENTRIES: u64 = 1000;
+/// The most bytes of those entries. One entry may have megabytes.
+pub(super) const TAIL_BYTES_MAX: usize = 16 << 20;
 
 /// A member's id; never zero, never used again for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

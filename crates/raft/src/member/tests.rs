@@ -562,6 +562,17 @@ fn a_learner_catches_up_by_a_snapshot_and_keeps_it() {
 }
 
 #[test]
+fn the_tail_behind_a_snapshot_is_bounded_in_bytes() {
+    let (mut group, member) = (Group::new(1), MemberId(1));
+    group.step(member, Input::Tick);
+    for number in 0..6 {
+        group.propose(number, &"x".repeat(io::TAIL_BYTES_MAX / 4));
+    }
+    group.save(member);
+    assert_eq!(group.disks[&member].entries.len(), 4);
+}
+
+#[test]
 fn a_snapshot_that_did_not_arrive_is_sent_again() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());

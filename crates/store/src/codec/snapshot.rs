@@ -10,10 +10,10 @@ use coracle_base::Timestamp;
 use sha2::{Digest, Sha256};
 
 use super::{Damage, ReadKeys, Reader, WriteKeys, Writer, error};
-use crate::apply::tell_unreadable;
+use crate::apply::{Edits, tell_unreadable};
 use crate::root::Root;
 use crate::window::Window;
-use crate::{Change, CodecError, Store, StoreOptions, View};
+use crate::{CodecError, Store, StoreOptions, View};
 
 const MAGIC: &[u8; 8] = b"coracle\0";
 const FORMAT: u8 = 1;
@@ -51,12 +51,11 @@ fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, Damage> {
     if *Sha256::digest(content) != *checksum {
         return Err("its checksum is wrong".into());
     }
-    let root = read_state(&mut r, &options)?;
+    let mut root = read_state(&mut r, &options)?;
     let time = Timestamp::from_nanos(r.signed()?);
-    let window = read_window(&mut r, root)?;
+    let window = read_window(&mut r, &mut root)?;
     r.finish()?;
-    let newest = window.steps().back().ok_or("it has no state")?.root.clone();
-    Ok(Store::from_parts(options, time, newest, window))
+    Ok(Store::from_parts(options, time, Arc::new(root), window))
 }
 
 fn write_state(w: &mut Writer, root: &Root) {
@@ -136,33 +135,29 @@ fn write_window(w: &mut Writer, window: &Window) {
     });
     let steps = window.steps();
     w.length(steps.len() - 1);
-    for index in (1..steps.len()).rev() {
-        let (before, step) = (&steps[index - 1], &steps[index]);
-        w.number(step.root.revision.0);
+    for step in steps.iter().skip(1).rev() {
+        w.number(step.revision.0);
         w.signed(step.time.as_nanos());
-        let objects: Vec<_> = window.changes_of(step).filter_map(Change::object).collect();
-        w.list(objects, |w, object| {
-            w.key(object.key());
-            w.option(before.root.object(object.key()), |w, old| write_object(w, old));
+        w.list(&step.replaced, |w, replaced| {
+            w.key(&replaced.key);
+            w.option(replaced.object.as_ref(), |w, old| write_object(w, old));
         });
     }
     if let Some(oldest) = steps.front() {
-        w.number(oldest.root.revision.0);
+        w.number(oldest.revision.0);
         w.signed(oldest.time.as_nanos());
     }
 }
 
 /// An undone step, with its changed keys and their new objects.
 struct Undone {
-    revision: Revision,
     time: Timestamp,
     changed: Vec<(ObjectKey, Option<Arc<Object>>)>,
 }
 
 /// Undoes from the newest root to the oldest, and does it all again on a new window.
-fn read_window(r: &mut Reader<'_>, newest: Root) -> Result<Window, Damage> {
+fn read_window(r: &mut Reader<'_>, root: &mut Root) -> Result<Window, Damage> {
     let floors = r.list(|r| Ok((r.resource()?, r.revision()?)))?;
-    let mut root = newest;
     let mut undone = Vec::new();
     for _ in 0..r.number()? {
         let revision = r.revision()?;
@@ -170,8 +165,8 @@ fn read_window(r: &mut Reader<'_>, newest: Root) -> Result<Window, Damage> {
             return Err(format!("the window has revision {revision} where {} is next", root.revision).into());
         }
         let time = Timestamp::from_nanos(r.signed()?);
-        let changed = r.list(|r| undo(r, &mut root, &floors))?;
-        undone.push(Undone { revision, time, changed });
+        let changed = r.list(|r| undo(r, root, &floors))?;
+        undone.push(Undone { time, changed });
         // Revisions follow each other: only a bump leaves a gap, and it empties the window.
         root.revision = Revision(revision.0.checked_sub(1).ok_or("the window goes back too far")?);
     }
@@ -180,14 +175,13 @@ fn read_window(r: &mut Reader<'_>, newest: Root) -> Result<Window, Damage> {
     }
     let time = Timestamp::from_nanos(r.signed()?);
     let compacted = root.compacted;
-    let mut window = Window::starting_at(Arc::new(root.clone()), time, compacted);
+    let mut window = Window::starting_at(root, time, compacted);
     for (resource, floor) in &floors {
         window.raise_floor(resource, *floor);
     }
-    for Undone { revision, time, changed } in undone.into_iter().rev() {
-        root.revision = revision;
-        let changes = changed.into_iter().map(|(key, new)| redo(&mut root, revision, &key, new)).collect();
-        window.push(time, Arc::new(root.clone()), changes);
+    for Undone { time, changed } in undone.into_iter().rev() {
+        let edits = Edits { pools: root.pools.clone(), objects: changed };
+        window.advance(root, time, edits);
     }
     Ok(window)
 }
@@ -206,14 +200,4 @@ fn undo(
         None => Some(root.remove(&key, before).ok_or_else(|| format!("nothing happened to {key}"))?),
     };
     Ok((key, new))
-}
-
-fn redo(root: &mut Root, revision: Revision, key: &ObjectKey, new: Option<Arc<Object>>) -> Change {
-    match new {
-        Some(new) => Change { revision, old: root.put(new.clone(), revision), new: Some(new) },
-        None => match root.remove(key, revision) {
-            Some(old) => Change::deletion(&old, revision),
-            None => Change { revision, old: None, new: None },
-        },
-    }
 }

@@ -232,6 +232,26 @@ fn the_window_is_bounded_by_bytes() {
 }
 
 #[test]
+fn the_window_keeps_the_last_entry_whole() {
+    let mut store = Store::new(StoreOptions { window_bytes: 1, ..StoreOptions::default() });
+    store.apply(1, &Entry { time: Timestamp::EPOCH, transactions: (0..10).map(|n| write([put("a", n)])).collect() });
+    assert_eq!(changes(&store.view(), 0).len(), 10);
+}
+
+#[test]
+fn every_revision_between_two_kept_roots_is_restored_exactly() {
+    let mut store = Store::new(StoreOptions::default());
+    let mut past = Vec::new();
+    for n in 0..600 {
+        apply(&mut store, write([put(&format!("a{}", n % 7), n)])).unwrap();
+        past.push(store.view());
+    }
+    for then in past {
+        assert_eq!(store.view().at(then.revision()).unwrap().digest(), then.digest());
+    }
+}
+
+#[test]
 fn a_bump_forgets_the_past_for_every_resource() {
     let mut store = Store::new(StoreOptions::default());
     apply(&mut store, write([put("a", 1)])).unwrap();
