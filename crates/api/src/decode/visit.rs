@@ -352,7 +352,7 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
         let value = map.next_value_seed(Seed::new(&mut *context, &field.shape))?;
         context.fields.pop();
         context.path.truncate(length);
-        if value.is_null() || field.off || is_omitted(field, &value) {
+        if value.is_null() || field.off || (is_omitted(field, &value) && !stays_empty(schema, id, field)) {
             object.remove(&field.name);
         } else {
             object.insert(field.name.clone(), value);
@@ -394,6 +394,11 @@ fn is_omitted(field: &Field, value: &Value) -> bool {
         (_, Value::Object(map)) => map.is_empty(),
         (_, Value::Null) => true,
     }
+}
+
+/// Whether defaulting must tell an empty list from an absent one. Validation then refuses the empty list, so no object stores it.
+fn stays_empty(schema: &Schema, id: TypeId, field: &Field) -> bool {
+    field.name == "policies" && schema.get(id).short_name() == "HPAScalingRules"
 }
 
 /// Adds the absent fields that Go always writes.
