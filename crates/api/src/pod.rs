@@ -20,6 +20,22 @@ pub const CONTAINER_LISTS: [(&str, &str); 2] =
 /// The resources that a resize may change.
 pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
+/// The sysctls that concern the pod alone, each with the minor version of Kubernetes that first allowed it.
+pub const SAFE_SYSCTLS: [(&str, i64); 12] = [
+    ("kernel.shm_rmid_forced", 0),
+    ("net.ipv4.ip_local_port_range", 0),
+    ("net.ipv4.ip_local_reserved_ports", 27),
+    ("net.ipv4.ip_unprivileged_port_start", 0),
+    ("net.ipv4.ping_group_range", 0),
+    ("net.ipv4.tcp_fin_timeout", 29),
+    ("net.ipv4.tcp_keepalive_intvl", 29),
+    ("net.ipv4.tcp_keepalive_probes", 29),
+    ("net.ipv4.tcp_keepalive_time", 29),
+    ("net.ipv4.tcp_rmem", 32),
+    ("net.ipv4.tcp_syncookies", 0),
+    ("net.ipv4.tcp_wmem", 32),
+];
+
 /// Amounts by the name of their resource.
 pub type Amounts = BTreeMap<String, Quantity>;
 

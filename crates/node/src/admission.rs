@@ -100,6 +100,13 @@ pub(crate) fn check(
     labels: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
     let spec = &pod.value["spec"];
+    let mut sysctls = items(&spec["securityContext"]["sysctls"]).filter_map(|sysctl| sysctl["name"].as_str());
+    if let Some(name) = sysctls.find(|name| !is_safe(name)) {
+        return Err(Rejection {
+            reason: "SysctlForbidden",
+            message: format!("forbidden sysctl: {name:?} not allowlisted"),
+        });
+    }
     let (used, pods) = (&others.used, others.pods.len() as i64);
     let limit = i64::from(config.capacity.pods);
     if pods >= limit {
@@ -127,6 +134,11 @@ pub(crate) fn check(
         return Err(Rejection { reason: "PodOSNotSupported", message: message.into() });
     }
     Ok(())
+}
+
+/// Whether a sysctl cannot affect other pods. Its name has either dots or slashes.
+fn is_safe(sysctl: &str) -> bool {
+    pod::SAFE_SYSCTLS.iter().any(|(safe, _)| *safe == sysctl || safe.split('.').eq(sysctl.split('/')))
 }
 
 /// Whether a resource is an extended one. A node admits a pod that requests an extended resource unknown to the node.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use coracle_api::pod::SAFE_SYSCTLS;
 use serde_json::Value;
 
 use super::policy::{Bar, Level, Version};
@@ -387,25 +388,9 @@ fn restricted_seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     bad_seccomp(pod).or_else(|| if without.is_empty() { None } else { missing() })
 }
 
-/// Which sysctls concern the pod alone, and since when Kubernetes counts them among those.
-const SYSCTLS: [(&str, Since); 12] = [
-    ("kernel.shm_rmid_forced", 0),
-    ("net.ipv4.ip_local_port_range", 0),
-    ("net.ipv4.ip_local_reserved_ports", 27),
-    ("net.ipv4.ip_unprivileged_port_start", 0),
-    ("net.ipv4.ping_group_range", 0),
-    ("net.ipv4.tcp_fin_timeout", 29),
-    ("net.ipv4.tcp_keepalive_intvl", 29),
-    ("net.ipv4.tcp_keepalive_probes", 29),
-    ("net.ipv4.tcp_keepalive_time", 29),
-    ("net.ipv4.tcp_rmem", 32),
-    ("net.ipv4.tcp_syncookies", 0),
-    ("net.ipv4.tcp_wmem", 32),
-];
-
 fn sysctls(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     let is_allowed =
-        |name: &str| SYSCTLS.iter().any(|(allowed, since)| *allowed == name && Version::Minor(*since) <= version);
+        |name: &str| SAFE_SYSCTLS.iter().any(|(allowed, since)| *allowed == name && Version::Minor(*since) <= version);
     let set = items(&pod.spec["securityContext"], "sysctls").map(name);
     let forbidden: Vec<&str> = set.filter(|name| !is_allowed(name)).collect();
     if forbidden.is_empty() { None } else { violation("forbidden sysctls", forbidden.join(", ")) }

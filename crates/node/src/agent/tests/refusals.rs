@@ -197,3 +197,18 @@ fn a_pods_hostname_is_what_its_spec_says() {
     let long = json!({"hostname": "h".repeat(60), "subdomain": "s", "setHostnameAsFQDN": true});
     assert!(hostname(long).unwrap_err().contains("is too long (64 characters is the max, 88 characters requested)"));
 }
+
+#[test]
+fn a_pod_with_an_unsafe_sysctl_is_rejected() {
+    let mut h = Harness::new();
+    for (name, sysctl) in
+        [("dots", "net.ipv4.tcp_syncookies"), ("slashes", "kernel/shm_rmid_forced"), ("unsafe", "kernel.msgmax")]
+    {
+        let mut pod = pod(name);
+        pod["spec"]["securityContext"] = json!({"sysctls": [{"name": sysctl, "value": "1"}]});
+        h.apply(pod);
+        h.advance(secs(1));
+        assert_eq!(h.status(name)["reason"].as_str(), (name == "unsafe").then_some("SysctlForbidden"));
+    }
+    assert_eq!(h.status("unsafe")["message"], r#"Pod was rejected: forbidden sysctl: "kernel.msgmax" not allowlisted"#);
+}
