@@ -79,11 +79,11 @@ fn follow_named(view: &View, object: &Object, claim: &Value, key: &ObjectKey) ->
         }
         None => vec![notice(object, "FailedBinding", format!("volume {name:?} does not exist"))],
         Some(volume) if storage::is_reserved_for(&volume.1, claim) => bind(object, claim, &volume),
-        Some(volume) if volume.1["spec"]["claimRef"].is_null() => match storage::mismatch(claim, &volume.1) {
-            Some(why) if !was_bound => {
+        Some(volume) if volume.1["spec"]["claimRef"].is_null() => match obstacle(claim, &volume.1) {
+            Some(why) => {
                 vec![warning(object, "VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {why}"))]
             }
-            _ => bind(object, claim, &volume),
+            None => bind(object, claim, &volume),
         },
         Some(_) if was_bound => {
             lost("ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly")
@@ -92,6 +92,13 @@ fn follow_named(view: &View, object: &Object, claim: &Value, key: &ObjectKey) ->
             vec![warning(object, "FailedBinding", format!("volume {name:?} already bound to a different claim."))]
         }
     }
+}
+
+/// Why a claim may not take the free volume that it names. A bound claim gets its volume back, also after its request has grown.
+///
+/// Only the status proves a binding, because the claim's author cannot write it.
+fn obstacle(claim: &Value, volume: &Value) -> Option<&'static str> {
+    storage::mismatch(claim, volume).filter(|_| claim["status"]["phase"] != "Bound")
 }
 
 /// One write of a binding. Each write wakes the claim for the next.
@@ -129,5 +136,18 @@ fn bind(object: &Object, claim: &Value, (stored, volume): &Decoded) -> Vec<Actio
             vec![notice(object, "ExternalExpanding", "waiting for an external controller to expand this PVC")]
         }
         (None, false) => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bound_claim_takes_a_free_volume_that_does_not_match() {
+        let volume = json!({"spec": {"storageClassName": "fast"}});
+        let refused =
+            ["Pending", "Lost", "Bound"].map(|phase| obstacle(&json!({"status": {"phase": phase}}), &volume).is_some());
+        assert_eq!(refused, [true, true, false]);
     }
 }
