@@ -116,12 +116,14 @@ fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Resul
     let mut reinvocation = Reinvocation::default();
     loop {
         // Kubernetes' own plugins come first: injectors look for the volume of the ServiceAccount token.
-        if context.is_core("pods") && attributes.operation == Operation::Create && context.path.subresource.is_empty() {
-            let before = attributes.object.clone();
-            crate::kinds::pod::admit(&mut context.for_strategy(), &mut attributes.object)?;
-            context.strategy.default(&mut attributes.object);
-            if reinvocation.round() > 0 && attributes.object != before {
-                reinvocation.changed();
+        if attributes.operation == Operation::Create && context.path.subresource.is_empty() {
+            let (strategy, before) = (context.strategy, attributes.object.clone());
+            strategy.admit(&mut context.for_strategy(), &mut attributes.object)?;
+            if attributes.object != before {
+                strategy.default(&mut attributes.object);
+                if reinvocation.round() > 0 {
+                    reinvocation.changed();
+                }
             }
         }
         for (resource, mutator) in MUTATORS {

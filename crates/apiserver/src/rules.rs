@@ -171,11 +171,17 @@ impl Rules {
         self.strategy.default(object);
     }
 
+    /// Runs Kubernetes' own mutating admission over a new object.
+    pub fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        self.strategy.admit(context, object)
+    }
+
     /// Makes a new object ready for validation.
     pub fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         if let Some(status) = &self.initial_status {
             set(object, "status", status.clone());
         }
+        self.admit(context, object)?;
         self.strategy.prepare_create(context, object)
     }
 

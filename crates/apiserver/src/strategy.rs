@@ -38,7 +38,13 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         let _ = object;
     }
 
-    /// Prepares a new object: drops server-owned fields, and sets the initial status and the fields of admission.
+    /// Kubernetes' own mutating admission of a new object. It runs before and after mutating webhooks, so it must be idempotent.
+    fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        let _ = (context, object);
+        Ok(())
+    }
+
+    /// Prepares a new object after admission: drops server-owned fields, and sets the initial status.
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         let _ = (context, object);
         Ok(())

@@ -48,7 +48,7 @@ pub(super) fn rules() -> Rules {
 }
 
 impl Strategy for IngressStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         let annotated = object["metadata"]["annotations"][CLASS_ANNOTATION].is_string();
         let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
         if spec["ingressClassName"].is_null() && !annotated {

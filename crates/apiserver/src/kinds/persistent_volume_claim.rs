@@ -50,9 +50,8 @@ pub(super) fn rules() -> Rules {
 struct ClaimStrategy;
 
 impl Strategy for ClaimStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         protect(object, CLAIM_PROTECTION);
-        align_sources(&mut object["spec"]);
         if storage::class_name(object).is_none() {
             set(
                 &mut object["spec"],
@@ -60,6 +59,11 @@ impl Strategy for ClaimStrategy {
                 storage::default_class(context.view.list(&STORAGE_CLASSES, None)),
             );
         }
+        Ok(())
+    }
+
+    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        align_sources(&mut object["spec"]);
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use crate::validation::field::{Causes, FieldPath};
 use crate::validation::pod_spec::{self, Owner};
 use crate::validation::system::each_container;
 
-pub(crate) use admission::{add_topology, admit};
+pub(crate) use admission::add_topology;
 #[cfg(test)]
 pub(crate) use defaults::default_spec;
 pub(crate) use defaults::{default_template, round_list};
@@ -66,8 +66,11 @@ impl Strategy for PodStrategy {
         object_mut(object, "status");
     }
 
+    fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        admission::admit(context, object)
+    }
+
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        admission::admit(context, object)?;
         match_labels::resolve(object);
         self.default(object);
         set(object, "status", json!({"phase": "Pending", "qosClass": qos::class_of(&object["spec"])}));

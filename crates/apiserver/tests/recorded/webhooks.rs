@@ -356,3 +356,32 @@ fn a_custom_resource_is_mutated_in_the_version_of_the_rule_and_pruned_afterwards
         100
     );
 }
+
+#[test]
+fn a_mutating_webhook_sees_the_defaults_of_a_limit_range() {
+    let mut server = with(MUTATING, "pods", Null, Script::allow());
+    let spec = json!({"limits": [{"type": "Container", "default": {"cpu": "500m"}}]});
+    server.ok(Post, "/api/v1/namespaces/default/limitranges", json!({"metadata": {"name": "r"}, "spec": spec}));
+    server.ok(Post, PODS, pod());
+    assert_eq!(seen(&server, "/object/spec/containers/0/resources/limits/cpu"), json!(["500m"]));
+}
+
+#[test]
+fn a_mutating_webhook_sees_the_default_class_of_a_claim_in_both_rounds() {
+    let removes = Script::patch(|_| json!([{"op": "remove", "path": "/spec/storageClassName"}]));
+    let mut server = with(MUTATING, "persistentvolumeclaims", json!({"reinvocationPolicy": "IfNeeded"}), removes);
+    let metadata = json!({"name": "usual", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}});
+    server.ok(
+        Post,
+        "/apis/storage.k8s.io/v1/storageclasses",
+        json!({"metadata": metadata, "provisioner": "example.com/disk"}),
+    );
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let made = server.ok(
+        Post,
+        "/api/v1/namespaces/default/persistentvolumeclaims",
+        json!({"metadata": {"name": "c"}, "spec": spec}),
+    );
+    assert_eq!(seen(&server, "/object/spec/storageClassName"), json!(["usual", "usual"]));
+    assert_eq!(made["metadata"]["finalizers"], json!(["kubernetes.io/pvc-protection"]));
+}

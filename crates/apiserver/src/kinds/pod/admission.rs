@@ -28,7 +28,7 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
 /// Admits a new pod, or says why not.
-pub(crate) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
+pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
     crate::limit_ranger::default_pod(context.view, pod).map_err(|why| forbidden(pod, why))?;
     admit_service_account(context, pod)?;
