@@ -270,7 +270,7 @@ impl Apply<'_> {
             options.status_subresource,
         );
         let update = options.update_of(options.manager);
-        let elsewhere = managed.compare_elsewhere(self.type_id, [self.base, &object], &update, versions);
+        let elsewhere = managed.compare_elsewhere([self.base, &object], &update, versions);
         let changes = Changes { own: comparison, elsewhere };
         if !force {
             let conflicts = conflicts(&managed, &changes, excused);
@@ -309,7 +309,7 @@ impl Apply<'_> {
         }
         let beside = owned.get(previous.api_version.as_str());
         if beside.is_none_or(|fields| owned.len() > 1 && !previous.fields.difference(fields).is_empty())
-            && let Some(pruned) = prune::prune_across(self.spec, &object, previous, &owned, versions)
+            && let Some(pruned) = prune::prune_across(&object, previous, &owned, versions)
         {
             return pruned;
         }

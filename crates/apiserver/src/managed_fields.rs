@@ -1,7 +1,7 @@
 //! Field ownership: every write is recorded in `metadata.managedFields`.
 
 use coracle_api::Status;
-use coracle_api::apply::{UpdateOptions, track_update, track_update_across};
+use coracle_api::apply::{UpdateOptions, track_update_across};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -46,7 +46,7 @@ pub(crate) fn track(
             resource.from_stored(before);
         }
         resource.from_stored(value);
-        track_update(schema, resource.type_id, shown.as_ref(), value, &update);
+        track_update_across(schema, resource.type_id, shown.as_ref(), value, &update, &mut Converter::new(context));
         resource.to_stored(value);
     } else {
         let mut converter = Converter::new(context);

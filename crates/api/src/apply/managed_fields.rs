@@ -210,7 +210,6 @@ impl Managed {
     /// Compares the objects before and after a write in each other version that a manager has used.
     pub(super) fn compare_elsewhere(
         &self,
-        type_id: TypeId,
         objects: [&Value; 2],
         options: &UpdateOptions<'_>,
         versions: &mut dyn Versions,
@@ -218,7 +217,7 @@ impl Managed {
         let used = self.entries.values().map(|entry| &entry.api_version);
         let others: BTreeSet<_> = used.filter(|version| *version != options.api_version).collect();
         let compare = |version: &String| {
-            let (schema, pair) = versions.convert(&objects, version)?;
+            let (schema, type_id, pair) = versions.convert(&objects, version)?;
             let UpdateOptions { subresource, status_subresource, .. } = *options;
             let comparison =
                 compare_owned(&schema, type_id, pair.first(), pair.get(1)?, subresource, status_subresource);
@@ -359,7 +358,7 @@ pub fn track_update_across(
     }
     let mut managed = given.unwrap_or_else(|| Managed::decode(before).unwrap_or_default());
     if live.is_none() || !managed.entries.is_empty() {
-        let elsewhere = live.map(|live| managed.compare_elsewhere(type_id, [live, new], options, versions));
+        let elsewhere = live.map(|live| managed.compare_elsewhere([live, new], options, versions));
         let elsewhere = elsewhere.unwrap_or_default();
         managed.update(Changes { own: comparison, elsewhere }, options);
     }

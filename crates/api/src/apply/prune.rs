@@ -8,7 +8,7 @@ use super::field_set::FieldSet;
 use super::managed_fields::Entry;
 use super::typed::{Spec, field_set, with_named_fields, without};
 use super::versions::Versions;
-use crate::schema::Schema;
+use crate::schema::{Schema, Shape};
 
 /// The merged object without the fields that were given up.
 ///
@@ -25,22 +25,22 @@ pub(super) fn prune(schema: &Schema, spec: Spec<'_>, merged: Value, last: &Field
 
 /// [`prune`] where the managers used several versions. `managed` has their paths by `apiVersion`. `None` without a conversion.
 pub(super) fn prune_across(
-    spec: Spec<'_>,
     merged: &Value,
     last: &Entry,
     managed: &BTreeMap<&str, FieldSet>,
     versions: &mut dyn Versions,
 ) -> Option<Value> {
     let mut convert = |object: &Value, version: &str| {
-        let (schema, mut objects) = versions.convert(&[object], version)?;
-        Some((schema, objects.pop()?))
+        let (schema, type_id, mut objects) = versions.convert(&[object], version)?;
+        Some(((schema, Shape::Object(type_id)), objects.pop()?))
     };
-    let (schema, whole) = convert(merged, &last.api_version)?;
-    let table = Table { schema: &schema, spec };
+    let ((schema, shape), whole) = convert(merged, &last.api_version)?;
+    let table = Table { schema: &schema, spec: Spec::of_type(&shape) };
     let mut pruned = table.remove(&whole, &last.fields);
     for (version, owned) in managed {
-        let (schema, whole) = convert(merged, version)?;
-        pruned = Table { schema: &schema, spec }.restore(&whole, &convert(&pruned, version)?.1, owned);
+        let ((schema, shape), whole) = convert(merged, version)?;
+        let other = Table { schema: &schema, spec: Spec::of_type(&shape) };
+        pruned = other.restore(&whole, &convert(&pruned, version)?.1, owned);
     }
     let pruned = table.finish(whole.clone(), &convert(&pruned, &last.api_version)?.1, &last.fields);
     // A conversion may lose fields, so an object that loses none by pruning is not converted back.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use coracle_api::Fields::{All, Only};
 use coracle_api::apply::Versions;
-use coracle_api::schema::Schema;
+use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
+use coracle_api::schema::{Schema, TypeId};
 use coracle_api::{Attributes, Cause, Object, Revision, Status};
 use coracle_store::{View, Write};
 use serde_json::{Value, json};
@@ -175,7 +176,7 @@ impl Custom {
     }
 }
 
-/// Converts objects for the record of managed fields. Only a webhook can move a field, so other kinds convert nothing.
+/// Converts objects for the record of managed fields. It converts autoscalers, and custom kinds with a webhook.
 pub(crate) struct Converter<'a, 'b> {
     context: &'a mut Context<'b>,
     /// The first failure, or the wait for the webhook. No call follows it, so each run makes its calls in the same order.
@@ -186,10 +187,34 @@ impl<'a, 'b> Converter<'a, 'b> {
     pub(crate) fn new(context: &'a mut Context<'b>) -> Self {
         Self { context, outcome: Ok(()) }
     }
+
+    fn autoscalers(&self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
+        let (registry, asked) = (self.context.registry, self.context.resource);
+        let resource_of = |api_version: &str| {
+            let (group, version) = api_version.split_once('/')?;
+            registry
+                .by_gvk(group, version, &asked.gvk.kind)
+                .filter(|found| found.group_resource == asked.group_resource)
+        };
+        let target = resource_of(api_version)?;
+        let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
+        for object in objects.iter_mut().filter(|object| text(object, "apiVersion") != api_version) {
+            // Pruning may have removed the spec, and the views skip an object without one.
+            default(object, "spec", json!({}));
+            let source = resource_of(text(object, "apiVersion")).unwrap_or(asked);
+            source.to_stored(object);
+            target.from_stored(object);
+            object["apiVersion"] = api_version.into();
+        }
+        Some((Arc::clone(registry.schema()), target.type_id, objects))
+    }
 }
 
 impl Versions for Converter<'_, '_> {
-    fn convert(&mut self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, Vec<Value>)> {
+    fn convert(&mut self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
+        if self.context.resource.group_resource == HORIZONTAL_POD_AUTOSCALERS {
+            return self.autoscalers(objects, api_version);
+        }
         let custom = self.context.custom.filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
         let version = api_version.strip_prefix(&*custom.definition.group_resource.group)?.strip_prefix('/')?;
         let target = custom.in_version(version)?;
@@ -199,7 +224,8 @@ impl Versions for Converter<'_, '_> {
             default(object, "metadata", json!({"name": self.context.path.name}));
         }
         self.outcome = target.convert_without_defaults(self.context.calls, &mut objects).map(drop);
-        self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), objects))
+        // All versions of a custom kind have the same type id, each in its own table.
+        self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), self.context.resource.type_id, objects))
     }
 }
 

@@ -147,3 +147,24 @@ fn an_update_in_version_1_keeps_the_fields_of_version_2() {
     server.ok(Method::Put, &v1, old);
     assert_eq!(server.get(&v2)["spec"]["behavior"], Value::Null);
 }
+
+#[test]
+fn managers_of_an_autoscaler_conflict_and_give_up_fields_across_versions() {
+    let mut server = Server::new();
+    let mut apply = |version: &str, manager: &str, mut spec: Value| {
+        spec["scaleTargetRef"] = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"});
+        spec["maxReplicas"] = 3.into();
+        let version = format!("autoscaling/{version}");
+        let path = format!("/apis/{version}/namespaces/default/horizontalpodautoscalers/h?fieldManager={manager}");
+        let body =
+            json!({"apiVersion": version, "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"}, "spec": spec});
+        server.response(request(Method::Patch, &path).content_type("application/apply-patch+yaml").json(body)).value()
+    };
+    let cpu = |percent: i64| json!([{"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": percent}}}]);
+    let (old, new) = (json!({"targetCPUUtilizationPercentage": 70}), json!({"metrics": cpu(60)}));
+    assert_eq!(apply("v2", "new", new.clone())["spec"]["metrics"], cpu(60));
+    assert_eq!(apply("v1", "old", old.clone())["details"]["causes"][0]["field"], ".spec.metrics");
+    assert_eq!(apply("v1", "old&force=true", old)["spec"]["targetCPUUtilizationPercentage"], 70);
+    assert_eq!(apply("v2", "new", new)["details"]["causes"][0]["field"], ".spec.targetCPUUtilizationPercentage");
+    assert_eq!(apply("v2", "old", json!({}))["spec"]["metrics"], cpu(80), "the default returns");
+}
