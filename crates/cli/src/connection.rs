@@ -85,9 +85,20 @@ pub(crate) async fn connect(which: &Which) -> Result<Connection> {
 /// The entry of a command's cluster. A named data directory or kubeconfig comes first, then the kubeconfig's context. If that cluster does
 /// not answer, the default data directory counts.
 pub(crate) async fn entry(which: &Which) -> Result<Entry> {
+    if let Some(entry) = known_entry(which).await? {
+        return Ok(entry);
+    }
     if let Some(data_dir) = &which.data_dir {
-        let none = || anyhow!("no cluster runs on {}; start it with `coracle up --data-dir`", data_dir.display());
-        return entry_of(data_dir)?.with_context(none);
+        bail!("no cluster runs on {}; start it with `coracle up --data-dir`", data_dir.display());
+    }
+    let path = kubeconfig::path(which.kubeconfig.as_deref())?;
+    bail!("{} has no context {:?}; start a cluster with `coracle up`", path.display(), kubeconfig::CONTEXT)
+}
+
+/// [`entry`], with `None` where the files name no cluster. A damaged file is an error.
+pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
+    if let Some(data_dir) = &which.data_dir {
+        return entry_of(data_dir);
     }
     let path = kubeconfig::path(which.kubeconfig.as_deref())?;
     let context = kubeconfig::find(&path)?.into_iter().next();
@@ -106,12 +117,10 @@ pub(crate) async fn entry(which: &Which) -> Result<Entry> {
                 None => format!("{} has no context of Coracle", path.display()),
             };
             note(&format!("{why}: this is about the cluster of {}, at {}", data_dir.display(), here.server));
-            return Ok(here);
+            return Ok(Some(here));
         }
     }
-    let none =
-        || anyhow!("{} has no context {:?}; start a cluster with `coracle up`", path.display(), kubeconfig::CONTEXT);
-    context.map(|(_, entry)| entry).with_context(none)
+    Ok(context.map(|(_, entry)| entry))
 }
 
 impl Connection {

@@ -112,7 +112,7 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
 
 /// Starts a cluster only where none is known. A known cluster that does not answer is an error, and no reason for a second one.
 async fn running_cluster(which: &Which) -> Result<Entry> {
-    if let Ok(entry) = connection::entry(which).await {
+    if let Some(entry) = connection::known_entry(which).await? {
         if !Connection::to(&entry)?.is_alive().await {
             bail!("the cluster at {} does not answer; start it with `coracle up -d`", entry.server);
         }
@@ -190,5 +190,16 @@ mod tests {
         for source in ["../out/My_App.wasm", "localhost:5000/team/my-app:1.2", "my-app@sha256:00"] {
             assert_eq!(name_of(source), "my-app");
         }
+    }
+
+    #[tokio::test]
+    async fn a_damaged_kubeconfig_is_an_error_and_starts_no_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("config");
+        let which = Which { data_dir: None, kubeconfig: Some(path.clone()) };
+        assert_eq!(connection::known_entry(&which).await.unwrap(), None);
+        std::fs::write(path, "- a list").unwrap();
+        let error = running_cluster(&which).await.unwrap_err().to_string();
+        assert!(error.ends_with("is no kubeconfig"), "{error}");
     }
 }

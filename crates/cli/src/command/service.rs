@@ -29,9 +29,10 @@ enum Manager {
 pub(crate) async fn run(service: Service) -> Result<()> {
     let manager = Manager::own();
     let path = manager.path()?;
+    let installed = fs::read_to_string(&path).unwrap_or_default();
     match service {
-        Service::Install { print: true, options } => say(Unit::new(manager, &options)?.text.trim_end()),
-        Service::Install { options, .. } => install(manager, &path, &options).await?,
+        Service::Install { print: true, options } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
+        Service::Install { options, .. } => install(manager, &path, &Unit::new(manager, &options, &installed)?).await?,
         Service::Uninstall if path.exists() => {
             manager.ask(&["disable", "--now", NAME])?;
             fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -47,9 +48,7 @@ pub(crate) async fn run(service: Service) -> Result<()> {
     Ok(())
 }
 
-async fn install(manager: Manager, path: &Path, options: &[String]) -> Result<()> {
-    let kept = fs::read_to_string(path).ok().filter(|_| options.is_empty()).and_then(|text| unit::options_of(&text));
-    let unit = Unit::new(manager, kept.as_deref().unwrap_or(options))?;
+async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     let own = manager.property("MainPID").context("systemd cannot be used (`coracle up -d` needs none)")?;
     if answering(&unit.data_dir).await.is_some_and(|process| process != own) {
         bail!(

@@ -22,7 +22,11 @@ pub(super) struct Unit {
 
 impl Unit {
     /// The unit for these options of `up`. Every path in it is absolute, because systemd starts the program elsewhere.
-    pub(super) fn new(manager: Manager, options: &[String]) -> Result<Self> {
+    ///
+    /// Without options it keeps the options and the environment of the `installed` unit, whose text may be empty.
+    pub(super) fn new(manager: Manager, options: &[String], installed: &str) -> Result<Self> {
+        let kept = options_of(installed).filter(|_| options.is_empty());
+        let options = kept.as_deref().unwrap_or(options);
         let mut command = Up::augment_args(clap::Command::new("up")).no_binary_name(true);
         let matches = command.try_get_matches_from_mut(options).map_err(|error| {
             let text = error.to_string();
@@ -58,8 +62,12 @@ impl Unit {
                 });
             }
         }
-        let variables = VARIABLES.iter().filter_map(|name| Some(quoted(&format!("{name}="), &std::env::var_os(name)?)));
-        let variables = variables.collect::<Result<Vec<_>>>()?;
+        let variables: Vec<String> = if kept.is_some() {
+            installed.lines().filter_map(|line| line.strip_prefix("Environment=")).map(str::to_owned).collect()
+        } else {
+            let own = VARIABLES.iter().filter_map(|name| Some(quoted(&format!("{name}="), &std::env::var_os(name)?)));
+            own.collect::<Result<Vec<_>>>()?
+        };
         Ok(Self { text: text(manager, &words.join(" "), &variables.join(" ")), data_dir })
     }
 }
@@ -109,7 +117,7 @@ pub(super) fn command_of(unit: &str) -> Option<&str> {
 }
 
 /// The options of `up` in a unit.
-pub(super) fn options_of(unit: &str) -> Option<Vec<String>> {
+fn options_of(unit: &str) -> Option<Vec<String>> {
     let words = shlex::split(command_of(unit)?)?;
     Some(words.iter().skip(2).map(|word| word.replace("%%", "%").replace("$$", "$")).collect())
 }
@@ -119,7 +127,7 @@ mod tests {
     use super::*;
 
     fn unit(options: &[&str]) -> Result<String> {
-        Ok(Unit::new(Manager::User, &options.iter().map(ToString::to_string).collect::<Vec<_>>())?.text)
+        Ok(Unit::new(Manager::User, &options.iter().map(ToString::to_string).collect::<Vec<_>>(), "")?.text)
     }
 
     #[test]
@@ -130,7 +138,7 @@ mod tests {
         for part in [r#" "--data-dir=/a \"b\" 5%% $$c" "#, " --listen=7443 --lan ", &registries] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert_eq!(Unit::new(Manager::User, &options_of(&text).unwrap()).unwrap().text, text);
+        assert_eq!(Unit::new(Manager::User, &options_of(&text).unwrap(), "").unwrap().text, text);
     }
 
     #[test]
@@ -138,5 +146,13 @@ mod tests {
         for options in [&["--lisen", "1"][..], &["--memory"], &["-f", "a.yaml"], &["--name", "a\nExecStop=b"]] {
             assert!(unit(options).is_err(), "{options:?}");
         }
+    }
+
+    #[test]
+    fn an_installed_unit_keeps_its_options_and_environment_until_new_options_come() {
+        let installed =
+            unit(&["--listen", "7443"]).unwrap().replace("Environment=", "Environment=DOCKER_CONFIG=/kept ");
+        assert_eq!(Unit::new(Manager::User, &[], &installed).unwrap().text, installed);
+        assert_eq!(Unit::new(Manager::User, &["--lan".into()], &installed).unwrap().text, unit(&["--lan"]).unwrap());
     }
 }
