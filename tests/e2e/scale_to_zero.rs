@@ -2,11 +2,12 @@
 
 use std::net::TcpStream;
 
-use crate::harness::{eventually, http_get, machines};
+use crate::harness::{Embedded, eventually, http_get, machines};
 use crate::tests;
 
 tests! {
     clients_of_any_machine_start_a_deployment_and_keep_it_running: [Kubectl, Members(3)],
+    a_request_to_an_ingress_starts_a_stopped_deployment: [Kubectl],
 }
 
 const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
@@ -55,4 +56,29 @@ fn clients_of_any_machine_start_a_deployment_and_keep_it_running() {
     http_get(&node_port, "/").expect("the first request is answered");
     stops();
     assert!(follower.kubectl("get --raw /api/v1/namespaces/default/services/web:3000/proxy/").contains("Hello"));
+}
+
+const INGRESS: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: web}
+spec:
+  rules:
+  - http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 3000}}}}]}
+";
+const INGRESS_PORT: u16 = 20_082;
+
+fn a_request_to_an_ingress_starts_a_stopped_deployment() {
+    let cluster =
+        Embedded::with(|builder, ip| builder.ingress_http((ip, INGRESS_PORT).into()).ingress_https((ip, 0).into()));
+    let ingress = format!("{}:{INGRESS_PORT}", cluster.ip());
+    cluster.apply(&MANIFEST.replace("      nodeName: first\n", ""));
+    cluster.apply(INGRESS);
+    eventually("the Ingress answers", || http_get(&ingress, "/"));
+    cluster.kubectl("annotate deployment web coracle.dev/scale-to-zero=1s");
+    // The second round shows that the Ingress keeps no connection open.
+    for _ in 0..2 {
+        cluster.wait("it stops", WEB, |web| web["spec"]["replicas"] == 0 && web["status"]["replicas"].is_null());
+        assert!(http_get(&ingress, "/").expect("the first request is answered").contains("Hello"));
+    }
 }

@@ -29,6 +29,7 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 
 use crate::DataPlane;
 use crate::dialer::{self, ServicePort};
+use crate::scale_to_zero::is_scaled;
 use crate::tunnel::{Place, proxy};
 
 /// How many connections wait for their next call.
@@ -88,6 +89,12 @@ fn routes(view: &View, endpoint: &Endpoint) -> Vec<Revision> {
     slices.chain(view.object(&ObjectKey::new(SERVICES, namespace, name))).map(|object| object.revision()).collect()
 }
 
+/// Whether a kept connection would keep an idle Deployment running.
+fn scales_to_zero(plane: &DataPlane, endpoint: &Endpoint) -> bool {
+    let Endpoint::Service { namespace, name, .. } = endpoint else { return false };
+    is_scaled(plane, &ObjectKey::new(SERVICES, namespace, name))
+}
+
 /// The client of one member. It keeps connections for the next call.
 #[derive(Debug)]
 pub struct Client {
@@ -139,11 +146,13 @@ impl Client {
                 error.to_string()
             }
         })?;
-        let mut idle = self.idle();
-        if idle.len() == IDLE_MAX {
-            idle.remove(0);
+        if !scales_to_zero(plane, &server.endpoint) {
+            let mut idle = self.idle();
+            if idle.len() == IDLE_MAX {
+                idle.remove(0);
+            }
+            idle.push(connection);
         }
-        idle.push(connection);
         Ok(coracle_api::Response::json(status, body.to_bytes()))
     }
 

@@ -54,3 +54,28 @@ async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_
     assert!(create("forbidden").await.unwrap_err().contains("denied the request: says the guest"));
     cluster.shutdown().await;
 }
+
+#[cfg(feature = "wasm")]
+#[tokio::test(start_paused = true)]
+async fn a_webhook_scales_to_zero_one_idle_time_after_its_last_call() {
+    use crate::support::{component::component, waiting::at_last};
+
+    let cluster = virtual_cluster().nodes(1).image("example.com/hook:1", component("webhook")).start().await.unwrap();
+    let mut hook: Value = serde_json::from_str(&deployment("hook", 1)).unwrap();
+    hook["metadata"]["annotations"] = json!({"coracle.dev/scale-to-zero": "5s"});
+    hook["spec"]["template"]["spec"]["containers"] =
+        json!([{"name": "main", "image": "example.com/hook:1", "ports": [{"containerPort": 3000}]}]);
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: hook},
+        spec: {selector: {app: hook}, ports: [{port: 443, targetPort: 3000, appProtocol: http}]}}";
+    cluster.apply(service).await.unwrap();
+    cluster.apply(&hook.to_string()).await.unwrap();
+    cluster.apply(&configuration("Validating", "secrets")).await.unwrap();
+    let secret = "{apiVersion: v1, kind: Secret, metadata: {name: fine}}";
+    at_last("the webhook allows", Duration::from_mins(1), async || cluster.apply(secret).await.ok()).await;
+    let path = "/apis/apps/v1/namespaces/default/deployments/hook";
+    at_last("the webhook stops", Duration::from_secs(15), async || {
+        (read(&cluster, path).await["spec"]["replicas"] == 0).then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}
