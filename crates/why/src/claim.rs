@@ -1,12 +1,12 @@
 //! Why a PersistentVolumeClaim has no volume, or does not go away.
 
-use coracle_api::Fields;
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
+use coracle_api::storage;
 use serde_json::Value;
 
+use crate::Sight;
 use crate::finding::Finding;
 use crate::value::{is_deleted, message, name, namespace, scope, text, word};
-use crate::{Sight, pod};
 
 pub(crate) fn find(sight: &Sight<'_>, claim: &Value) -> Finding {
     let (name, volume) = (name(claim), text(&claim["spec"]["volumeName"]));
@@ -64,8 +64,7 @@ fn pending(sight: &Sight<'_>, claim: &Value) -> Finding {
 
 /// The name of a pod that mounts the claim.
 fn user(sight: &Sight<'_>, claim: &Value) -> Option<String> {
-    const VOLUMES: Fields = Fields::Only(&[("spec", Fields::Only(&[("volumes", Fields::All)]))]);
     let pods = sight.list(PODS, namespace(claim)).ok()?;
-    let user = pods.iter().find(|pod| pod::claims(&pod.fields(VOLUMES)).any(|used| used == name(claim)))?;
+    let user = pods.iter().find(|pod| storage::claims_of(pod).any(|used| *used.name == *name(claim)))?;
     Some(user.key().name.to_string())
 }

@@ -16,6 +16,8 @@ const ENDED_KEPT: i64 = 5;
 const STABLE_AFTER: Duration = Duration::from_mins(10);
 /// By how much two runs may differ that end for the same cause.
 const RUN_SLACK: Duration = Duration::from_secs(5);
+/// The reason of the states and of the Event that the action `RestartAllContainers` causes.
+const RESTARTING_ALL: &str = "RestartingAllContainers";
 
 /// The statuses of a pod's containers, in the order of their starts.
 pub(crate) fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
@@ -71,7 +73,9 @@ impl Container<'_> {
         let state = &self.status["state"];
         let finding = if state["terminated"].is_object() {
             self.ended(&state["terminated"])
-        } else if state["waiting"]["reason"] == "CrashLoopBackOff" || is_between_crashes(self.sight, self.status) {
+        } else if matches!(text(&state["waiting"]["reason"]), "CrashLoopBackOff" | RESTARTING_ALL)
+            || is_between_crashes(self.sight, self.status)
+        {
             self.ended(&self.status["lastState"]["terminated"])
         } else if state["running"].is_object() {
             self.running()
@@ -111,7 +115,15 @@ impl Container<'_> {
     }
 
     fn without_image(&self, said: &str) -> Finding {
-        let image = text(&self.spec["image"]);
+        // The node reports the failed pull of an image volume in each container that mounts it.
+        let of_volume = said.strip_prefix("volume \"").and_then(|rest| rest.split_once("\": "));
+        let (image, owner, said) = match of_volume {
+            Some((name, cause)) => {
+                let volume = items(&self.pod["spec"]["volumes"]).find(|volume| volume["name"] == name);
+                (volume.map_or("", |volume| text(&volume["image"]["reference"])), format!("volume {name}"), cause)
+            }
+            None => (text(&self.spec["image"]), format!("container {}", self.name), said),
+        };
         let said = said.split_once("ErrImagePull: ").map_or(said, |(_, cause)| cause);
         // The image's own name must not decide.
         let rest = said.split(' ').filter(|part| !part.contains(image) || !part.contains(['/', ':', '"']));
@@ -133,10 +145,14 @@ impl Container<'_> {
         } else {
             ("cannot be pulled", "Check the image's name, and that the node reaches the registry.")
         };
-        Finding::failing(format!("The image {image} of container {} {fault}.", self.name))
+        let finding = Finding::failing(format!("The image {image} of {owner} {fault}."))
             .detail(format!("The node says: {said}."))
-            .advise(remedy)
-            .run("Or import the image on the node's machine.", format!("coracle image import {} FILE", word(image)))
+            .advise(remedy);
+        // An imported image serves no volume.
+        if of_volume.is_some() {
+            return finding;
+        }
+        finding.run("Or import the image on the node's machine.", format!("coracle image import {} FILE", word(image)))
     }
 
     /// The node's message names a missing object, so this rule reads no Secret.
@@ -208,10 +224,25 @@ impl Container<'_> {
             }
             "FuelExhausted" => Finding::failing(format!("Container {name} used up its limit of instructions."))
                 .advise("Raise coracle.dev/fuel, or look for an endless loop."),
+            RESTARTING_ALL => self.restarted_with_all(end),
             "StartError" => self.cannot_start(message(end)),
             "ContainerStatusUnknown" => Finding::failing(format!("The node lost container {name}: {}.", message(end))),
             _ => self.killed(end).unwrap_or_else(|| self.exited(end)),
         }
+    }
+
+    /// One container's exit restarts the pod, and the node kills the others. The Event names that container; without it, the rules do.
+    fn restarted_with_all(&self, end: &Value) -> Finding {
+        let (name, code) = (self.name, number(&end["exitCode"]));
+        let is_cause = match self.events.iter().find(|event| event["reason"] == RESTARTING_ALL) {
+            Some(event) => events_of(self.status, std::slice::from_ref(event)).next().is_some(),
+            None => items(&self.spec["restartPolicyRules"]).any(|rule| rule["action"] == "RestartAllContainers"),
+        };
+        if !is_cause {
+            return Finding::waiting(format!("Container {name} restarts because of another container's restart rule."));
+        }
+        Finding::failing(format!("Container {name} exits with code {code}, and its rule restarts all containers."))
+            .advise("Remove the cause of the exit, or change restartPolicyRules.")
     }
 
     /// The node ended the instance because of a probe or a hook.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS};
-use coracle_api::{Fields, Object};
+use coracle_api::{Fields, Object, storage};
 use serde_json::Value;
 
 use crate::finding::{Finding, Weight};
@@ -61,7 +61,7 @@ pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
         );
     }
     if status["phase"] == "Pending"
-        && let Some(finding) = without_claim(sight, pod)
+        && let Some(finding) = without_claim(sight, pod, &events)
     {
         return finding;
     }
@@ -128,14 +128,14 @@ fn deletion(pod: &Value, events: &[Value]) -> Finding {
     .weighs(Weight::Lingering)
 }
 
-/// The names of the claims that a pod mounts.
-pub(crate) fn claims(pod: &Value) -> impl Iterator<Item = &str> {
-    items(&pod["spec"]["volumes"]).filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
-}
-
-fn without_claim(sight: &Sight<'_>, pod: &Value) -> Option<Finding> {
-    claims(pod).take(CLAIMS_MAX).find_map(|name| {
-        let Some(claim) = sight.object(PERSISTENT_VOLUME_CLAIMS, namespace(pod), name).ok()? else {
+fn without_claim(sight: &Sight<'_>, pod: &Value, events: &[Value]) -> Option<Finding> {
+    let claims =
+        items(&pod["spec"]["volumes"]).filter_map(|volume| Some((storage::claim_name(name(pod), volume)?, volume)));
+    claims.take(CLAIMS_MAX).find_map(|(name, volume)| {
+        let Some(claim) = sight.object(PERSISTENT_VOLUME_CLAIMS, namespace(pod), &name).ok()? else {
+            if volume["ephemeral"].is_object() {
+                return Some(without_ephemeral_claim(&name, events));
+            }
             return Some(
                 Finding::failing(format!("The pod needs the PersistentVolumeClaim {name}, which does not exist."))
                     .run("Create the claim, or name an existing one.", format!("kubectl get pvc{}", scope(pod))),
@@ -143,6 +143,15 @@ fn without_claim(sight: &Sight<'_>, pod: &Value) -> Option<Finding> {
         };
         Some(claim::find(sight, &claim).involving(claim)).filter(|finding| finding.verdict == Verdict::Failing)
     })
+}
+
+/// A controller creates this claim. The pod would refuse a claim that the user creates.
+fn without_ephemeral_claim(name: &str, events: &[Value]) -> Finding {
+    let Some(refusal) = events.iter().find(|event| event["reason"] == "FailedBinding") else {
+        return Finding::waiting(format!("The controller has not created the ephemeral claim {name} yet."));
+    };
+    Finding::failing(format!("The API server refuses the claim {name}: {}.", message(refusal)))
+        .advise("Correct the volumeClaimTemplate, or the object that this message names.")
 }
 
 /// A part of the scheduler's message, its meaning, and the remedy. The scheduler checks a node from the last row up.

@@ -78,6 +78,11 @@ fn refusal(sight: &Sight<'_>, workload: &Value) -> Option<Finding> {
     let failure = Some(condition(workload, "ReplicaFailure")).filter(|failure| failure["status"] == "True");
     let newest_event = || sight.events(workload).into_iter().next().filter(|event| event["reason"] == "FailedCreate");
     let said = failure.cloned().or_else(newest_event)?;
+    // A StatefulSet reports its own wait under the same reason, and has sent no request then.
+    if message(&said).starts_with("Pod ") && message(&said).split(' ').nth(2) == Some("waits:") {
+        let finding = Finding::waiting(format!("{}.", message(&said)));
+        return Some(finding.advise("The StatefulSet creates the pod when that object is gone."));
+    }
     let finding = Finding::failing(format!(
         "The API server refuses the pods of the {}: {}.",
         text(&workload["kind"]),

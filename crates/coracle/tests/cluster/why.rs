@@ -338,3 +338,42 @@ async fn a_rollout_that_waits_for_a_container_that_ignores_sigterm_says_so() {
         "StillRunning: Container c still runs 5s after SIGTERM; the node kills it when its grace period ends, in 25s";
     assert!(found.timeline.iter().any(|moment| moment.text == event), "{found:#?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_wrong_image_of_a_volume_is_not_blamed_on_the_container() {
+    let cluster =
+        builder().fake_nodes(1).script("data:1", Script::pull_error("data:1: not found")).start().await.unwrap();
+    let volumes = "volumes: [{name: v, image: {reference: 'data:1'}}]";
+    plant(&cluster, &pod("image: 'web:1', volumeMounts: [{name: v, mountPath: /v}]", volumes)).await;
+    fails(&why(&cluster, "pod").await, "The image data:1 of volume v does not exist.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ephemeral_claim_explains_its_pod() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    let template = format!("{{spec: {{storageClassName: fast, {CLAIM}}}}}");
+    let volumes = format!("volumes: [{{name: v, ephemeral: {{volumeClaimTemplate: {template}}}}}]");
+    plant(&cluster, &pod("image: 'web:1'", &volumes)).await;
+    fails(&why(&cluster, "pod").await, "Claim web-v needs the StorageClass fast, which does not exist.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_of_all_containers_is_blamed_on_the_one_that_exits() {
+    let exits = Script::exits(Duration::from_secs(2), 88);
+    let cluster = builder().fake_nodes(1).script("watcher:1", exits).start().await.unwrap();
+    let spec =
+        "spec: {containers: [{name: c, image: 'web:1'}, {name: watcher, image: 'watcher:1', restartPolicy: Never,
+        restartPolicyRules: [{action: RestartAllContainers, exitCodes: {operator: In, values: [88]}}]}]}";
+    plant(&cluster, &object("Pod", spec)).await;
+    fails(&why(&cluster, "pod").await, "Container watcher exits with code 88, and its rule restarts all containers.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stateful_set_that_waits_for_a_name_does_not_blame_the_api_server() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    plant(&cluster, &pod("image: 'web:1'", "").replace("name: web", "name: web-0")).await;
+    plant(&cluster, &workload("StatefulSet", &spec("image: 'web:1'", ""), "")).await;
+    let found = why(&cluster, "sts").await;
+    let cause = "Pod web-0 waits: a pod that does not belong to this StatefulSet has its name.";
+    assert_eq!((found.verdict, &*found.cause), (Verdict::Waiting, cause));
+}
