@@ -54,9 +54,9 @@ impl Timestamp {
     /// 1970-01-01T00:00:00Z.
     pub const EPOCH: Self = Self(0);
 
-    /// The time `seconds` after the epoch.
+    /// The time `seconds` after the epoch. It saturates in the years 1677 and 2262.
     pub const fn from_secs(seconds: i64) -> Self {
-        Self(seconds * 1_000_000_000)
+        Self(seconds.saturating_mul(1_000_000_000))
     }
 
     /// The time `nanos` nanoseconds after the epoch.
@@ -214,5 +214,11 @@ mod tests {
         }
         assert_eq!(human_duration(Duration::from_hours(52)), "2d4h");
         assert_eq!(human_duration(Duration::from_hours(3 * 365 * 24)), "3y");
+    }
+
+    #[test]
+    fn seconds_beyond_the_range_saturate() {
+        assert_eq!(Timestamp::from_secs(253_402_300_799).rfc3339(), "2262-04-11T23:47:16Z");
+        assert_eq!(Timestamp::from_secs(i64::MIN).truncate_to_secs().as_nanos(), i64::MIN);
     }
 }
