@@ -159,7 +159,10 @@ mod tests {
                 "kind: Secret\napiVersion: v1\n",
                 "an object of the manifest has no apiVersion, no kind or no metadata.name",
             ),
-            ("{kind: Gadget, apiVersion: v1, metadata: {name: x}}", "no matches for kind \"Gadget\" in version \"v1\""),
+            (
+                "{kind: Gadget, apiVersion: v1, metadata: {name: x}}",
+                "no matches for kind \"Gadget\" in version \"v1\"; Coracle does not serve Gadget",
+            ),
         ] {
             fs::write(&path, text).unwrap();
             let error = read(std::slice::from_ref(&path)).unwrap_err();

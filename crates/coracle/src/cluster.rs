@@ -596,12 +596,11 @@ fn path_in(registry: &Registry, object: &Value) -> ClusterResult<String> {
     let Some(resource) = resource else {
         let is_custom = version.is_some_and(|version| registry.may_define(&version.group));
         let advice = if is_custom {
-            Some("install its CustomResourceDefinition first".to_owned())
+            "install its CustomResourceDefinition first".to_owned()
         } else {
-            registry.why_unserved(&kind)
+            registry.why_unserved(&kind).unwrap_or_else(|| format!("Coracle does not serve {kind}"))
         };
-        let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
-        let message = format!("no matches for kind {kind:?} in version {api_version:?}{advice}");
+        let message = format!("no matches for kind {kind:?} in version {api_version:?}; {advice}");
         return Err(Error::new(ErrorKind::Api, message));
     };
     let root = if resource.group_resource.group.is_empty() {
