@@ -8,10 +8,10 @@ use crate::harness::{Answers, Client, Cluster, Connections, Load, Runs, eventual
 use crate::tests;
 
 tests! {
-    what_is_planned_loses_no_request_of_wasm: [Kubectl, Members(3)],
-    what_is_planned_loses_no_request_of_containers: [Kubectl, Docker, Members(3)],
-    a_machine_that_dies_takes_only_its_own_requests_of_wasm_with_it: [Kubectl, Members(3)],
-    a_machine_that_dies_takes_only_its_own_requests_of_containers_with_it: [Kubectl, Docker, Members(3)],
+    what_is_planned_loses_no_request_of_wasm: [Kubectl, Members(3), Busy],
+    what_is_planned_loses_no_request_of_containers: [Kubectl, Docker, Members(3), Busy],
+    a_machine_that_dies_takes_only_its_own_requests_of_wasm_with_it: [Kubectl, Members(3), Busy],
+    a_machine_that_dies_takes_only_its_own_requests_of_containers_with_it: [Kubectl, Docker, Members(3), Busy],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");

@@ -9,8 +9,8 @@ use crate::kill_loop::name;
 use crate::tests;
 
 tests! {
-    the_guide_is_walked_with_wasm: [Kubectl, Registry, Members(3)],
-    the_guide_is_walked_with_containers: [Kubectl, Registry, Docker, Members(3)],
+    the_guide_is_walked_with_wasm: [Kubectl, Registry, Members(3), Busy],
+    the_guide_is_walked_with_containers: [Kubectl, Registry, Docker, Members(3), Busy],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");

@@ -8,11 +8,11 @@ use crate::harness::{Cluster, Embedded, User, eventually};
 use crate::tests;
 
 tests! {
+    a_program_in_python_says_that_it_compiles_and_is_served: [Kubectl, Python("componentize_py")],
     a_program_in_c_is_served: [Kubectl, Python("ziglang")],
     a_program_in_zig_is_served: [Kubectl, Python("ziglang")],
     programs_in_rust_are_served: [Kubectl],
     a_program_in_go_is_served: [Kubectl, Program("go")],
-    a_program_in_python_says_that_it_compiles_and_is_served: [Kubectl, Python("componentize_py")],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";

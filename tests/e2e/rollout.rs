@@ -4,7 +4,7 @@ use crate::harness::{Client, Connections, Embedded, Load};
 use crate::tests;
 
 tests! {
-    rolling_from_one_release_to_the_next_under_load_loses_no_request: [Kubectl],
+    rolling_from_one_release_to_the_next_under_load_loses_no_request: [Kubectl, Busy],
     kubectl_restarts_lists_and_undoes_the_revisions_of_a_set: [CurrentKubectl],
 }
 

@@ -9,8 +9,8 @@ use crate::harness::{Cluster, Docker, Options, eventually};
 use crate::tests;
 
 tests! {
-    a_guest_finds_its_folder_again_until_the_claim_is_deleted: [Kubectl],
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
+    a_guest_finds_its_folder_again_until_the_claim_is_deleted: [Kubectl],
 }
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \

@@ -26,6 +26,10 @@ mod workloads;
 
 use std::time::Duration;
 
+/// The binary's allocator, because a simulation allocates many small strings.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }

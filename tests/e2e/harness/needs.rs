@@ -33,8 +33,10 @@ pub(crate) enum Need {
     Program(&'static str),
     /// A module of python3.
     Python(&'static str),
-    /// This many processes that are one cluster, each at an address of its own. The test counts as that many.
+    /// This many processes that are one cluster, each at an address of its own. They mostly wait, so the test counts as two.
     Members(u32),
+    /// A processor for clients that send requests without a pause. The test counts as three.
+    Busy,
     /// The processors: the test measures time or processor time, or would disturb those that wait. It runs alone.
     Alone,
 }
@@ -69,7 +71,7 @@ impl Need {
                 &format!("python3 has no module {module}"),
             ),
             Self::Members(_) => missing(address::is_own_possible(), "the loopback network has one address here"),
-            Self::Alone => None,
+            Self::Busy | Self::Alone => None,
         }
     }
 }
@@ -83,7 +85,11 @@ pub(crate) fn missing(needs: &[Need]) -> Option<String> {
 
 /// How many of the tests that run at a time one with these needs counts for.
 pub(crate) fn places(needs: &[Need]) -> u32 {
-    let places = needs.iter().map(|need| if let Need::Members(count) = need { *count } else { 1 });
+    let places = needs.iter().map(|need| match need {
+        Need::Busy => 3,
+        Need::Members(count) => (*count).min(2),
+        _ => 1,
+    });
     places.max().unwrap_or(1)
 }
 

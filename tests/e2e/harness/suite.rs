@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::panic::resume_unwind;
 use std::process::ExitCode;
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -77,6 +78,15 @@ struct Run {
     ended: Mutex<Vec<(Duration, String)>>,
 }
 
+/// A test's place in the queue. Dropping it lets the next test ask for a turn.
+///
+/// Without it the threads ask in any order, and an early exclusive test empties the machine in the middle of a run.
+#[derive(Debug)]
+struct Ticket {
+    previous: Option<Receiver<()>>,
+    _next: Sender<()>,
+}
+
 /// Runs the tests of these modules as the arguments of the process say.
 pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
     let CommandLine { mut usual, others } = CommandLine::parse();
@@ -90,21 +100,29 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
     };
     panics::watch();
     needs::allow_all_files();
-    let mut tests: Vec<&'static Test> = modules.iter().copied().flatten().collect();
+    let mut tests: Vec<(usize, &'static Test)> =
+        modules.iter().copied().flat_map(|module| module.iter().enumerate()).collect();
     if !others.is_empty() {
         let filters = [&others[..], &[usual.filter.take().unwrap_or_default()]].concat();
         let fits = |name: &str, filter: &String| if usual.exact { name == filter } else { name.contains(filter) };
-        tests.retain(|test| filters.iter().any(|filter| fits(&test.full_name(), filter)));
+        tests.retain(|(_, test)| filters.iter().any(|filter| fits(&test.full_name(), filter)));
     }
     // Large tests begin first, so that small tests fill the gaps at the end. Exclusive tests come last.
-    tests.sort_by_key(|test| (test.needs.contains(&Need::Alone), Reverse(needs::places(test.needs))));
+    // The modules take turns, because the tests of one module compete for one resource, such as Docker or the compiler.
+    tests.sort_by_key(|(row, test)| (test.needs.contains(&Need::Alone), Reverse(needs::places(test.needs)), *row));
     let run = Arc::new(Run {
         turns: Turns::new(usual.test_threads),
         is_strict: is_required || usual.ignored || usual.include_ignored,
         running: Mutex::default(),
         ended: Mutex::default(),
     });
-    let trials: Vec<Trial> = tests.into_iter().map(|test| test.trial(&run, &usual, is_required)).collect();
+    let mut last = None;
+    let mut trials = Vec::new();
+    for (_, test) in tests {
+        let (next, receiver) = mpsc::channel();
+        let ticket = Ticket { previous: last.replace(receiver), _next: next };
+        trials.push(test.trial(&run, &usual, is_required, ticket));
+    }
     // Each test waits for its turn by itself.
     usual.test_threads = usual.test_threads.or(Some(trials.len().max(1)));
     let watching = Arc::clone(&run);
@@ -121,20 +139,24 @@ impl Test {
         format!("{module}::{}", self.name)
     }
 
-    fn trial(&'static self, run: &Arc<Run>, arguments: &Arguments, is_required: bool) -> Trial {
+    fn trial(&'static self, run: &Arc<Run>, arguments: &Arguments, is_required: bool, ticket: Ticket) -> Trial {
         let run = Arc::clone(run);
         // `--list` and `--ignored` both need to know in advance which tests would be ignored.
         let is_ignored = (arguments.list || arguments.ignored) && !is_required && needs::missing(self.needs).is_some();
-        Trial::ignorable_test(self.full_name(), move || run.test(self)).with_ignored_flag(is_ignored)
+        Trial::ignorable_test(self.full_name(), move || run.test(self, ticket)).with_ignored_flag(is_ignored)
     }
 }
 
 impl Run {
-    fn test(&self, test: &'static Test) -> Result<Completion, Failed> {
+    fn test(&self, test: &'static Test, ticket: Ticket) -> Result<Completion, Failed> {
+        if let Some(previous) = &ticket.previous {
+            let _ = previous.recv();
+        }
         if let Some(missing) = needs::missing(test.needs) {
             return if self.is_strict { Err(missing.into()) } else { Ok(Completion::ignored_with(missing)) };
         }
         let turn = self.turns.wait(test.needs);
+        drop(ticket);
         let name = test.full_name();
         let began = Instant::now();
         self.running().insert(name.clone(), began);

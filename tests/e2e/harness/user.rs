@@ -89,6 +89,8 @@ impl User {
         let mut command = Command::new("kubectl");
         command.args(arguments).current_dir(self.directory());
         command.env("HOME", self.directory()).env("KUBECONFIG", self.kubeconfig()).env("TZ", "UTC");
+        // A short process wastes processor time on collecting garbage and on idle threads.
+        command.envs([("GOGC", "off"), ("GOMEMLIMIT", "512MiB"), ("GOMAXPROCS", "1")]);
         command
     }
 
