@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -69,7 +69,7 @@ struct Arguments {
     /// How long a client that writes rests after each write, on average, in milliseconds
     #[arg(long, value_name = "N", default_value_t = 50)]
     rest: u64,
-    /// The `coracle` to run, instead of the one that the tests are built with
+    /// The `coracle` to run, instead of the one that the tests are built with; a relative path starts at the workspace
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_coracle-under-test"), hide_default_value = true)]
     program: PathBuf,
 }
@@ -112,7 +112,12 @@ fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
     }
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
-    let mut members = Members::start(&arguments.program)?;
+    // Cargo runs a test in the folder of its package. The copy keeps a later build from changing the program.
+    let original = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(&arguments.program);
+    let folder = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
+    let program = folder.path().join("coracle");
+    std::fs::copy(&original, &program).map_err(|error| format!("{} cannot be copied: {error}", original.display()))?;
+    let mut members = Members::start(&program)?;
     let result = Run::begin(&runtime, &members).and_then(|run| run.go(arguments, seed, &mut members));
     result.map_err(|why| format!("{why}; the files of the members are in {}", members.keep_files()))
 }
@@ -155,6 +160,18 @@ impl<'a> Run<'a> {
         revision.filter(|_| answer.code == 201).ok_or_else(|| format!("{path} does not take an object: {answer:?}"))
     }
 
+    /// Writes behind all clients, and gives the revision. The election after the last fault may still be under way.
+    fn write_last(&self) -> Result<u64, String> {
+        let marker = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "last-"}});
+        let deadline = Instant::now() + HEALING;
+        loop {
+            match self.create(&collection(), &marker) {
+                Err(_) if Instant::now() < deadline => std::thread::sleep(AGAIN),
+                created => return created,
+            }
+        }
+    }
+
     /// Lets a client work. The run ends when it finds something broken.
     fn spawn<T: Send + 'static>(
         &self,
@@ -178,11 +195,13 @@ impl<'a> Run<'a> {
         say(&format!("{}  nothing fails any more", shared::clock(shared.elapsed())));
         let compared = self.compare(writers, watchers, &last);
         shared.enter(Phase::End);
-        self.tell(&table);
+        say_figures(shared, &table);
         if let Some(broken) = shared.broken() {
             return Err(broken.to_owned());
         }
         compared?;
+        say("Every member and every watch has every acknowledged write.");
+        members.check()?;
         members.stop_all()?;
         if !grown.is_empty() {
             return Err(grown.join(", and "));
@@ -241,9 +260,7 @@ impl<'a> Run<'a> {
         if self.shared.broken().is_some() {
             return Ok(());
         }
-        let marker = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "last"}});
-        let revision = self.create(&collection(), &marker)?;
-        last.send_replace(Some(revision));
+        last.send_replace(Some(self.write_last()?));
         for watcher in watchers {
             let told =
                 self.runtime.block_on(watcher).map_err(|defect| format!("a client that watches failed: {defect}"))?;
@@ -260,14 +277,15 @@ impl<'a> Run<'a> {
             pods::heal(&self.shared).await
         })
     }
+}
 
-    fn tell(&self, table: &str) {
-        say("");
-        for (what, count) in self.shared.counts() {
-            say(&format!("{what:40} {count:>10}"));
-        }
-        say(&format!("\n{table}"));
+/// Prints the counters so far, and the table of the processes.
+fn say_figures(shared: &Shared, table: &str) {
+    say(&format!("\nafter {}", shared::clock(shared.elapsed())));
+    for (what, count) in shared.counts() {
+        say(&format!("{what:40} {count:>10}"));
     }
+    say(&format!("\n{table}"));
 }
 
 /// Compares everything that was acknowledged with a member's state.

@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 
 use super::members::Members;
 use super::shared::{Phase, Shared, clock};
-use super::{NAMES, say};
+use super::{NAMES, say, say_figures};
 
 /// How long a member sleeps, in seconds. Of a short run that is a part.
 const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
@@ -17,6 +17,8 @@ const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
 const QUIET: std::ops::RangeInclusive<u64> = 3..=20;
 /// How long it may take until a member leads while all members run.
 const ELECTION: Duration = Duration::from_mins(1);
+/// The interval between reports, so that an interrupted run leaves its figures.
+const REPORT: Duration = Duration::from_mins(5);
 /// The interval between checks of the processes.
 const LOOK: Duration = Duration::from_millis(250);
 
@@ -59,7 +61,12 @@ pub(super) struct Faults<'a> {
 impl Faults<'_> {
     pub(super) fn run(mut self) -> Result<(), String> {
         let mut round = Vec::new();
+        let mut report = REPORT;
         while self.goes_on() {
+            if self.shared.elapsed() >= report {
+                report += REPORT;
+                say_figures(self.shared, &self.members.figures().table().0);
+            }
             self.rest(QUIET)?;
             if round.is_empty() {
                 round = ROUND.to_vec();

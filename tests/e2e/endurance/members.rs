@@ -2,7 +2,6 @@
 //!
 //! A process ends when this module ends it, and at no other time. The first member is never killed, so that it shows any growth.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::thread::sleep;
@@ -19,6 +18,8 @@ const END: Duration = Duration::from_mins(1);
 const LOOK: Duration = Duration::from_millis(100);
 /// A program that goes on when a file may not grow: writes fail then, as they do on a full disk.
 const RUN: &str = "trap '' XFSZ; exec \"$0\" \"$@\"";
+/// The bytes that a member with a full disk may still print.
+const LAST_WORDS: usize = 64 << 10;
 /// The text in the program's log that marks an internal defect.
 const DEFECT: &str = "a defect";
 
@@ -158,10 +159,8 @@ impl Members {
     /// Lets a member's log grow no more, as on a full disk: the member must say so, and end.
     pub(super) fn fill_disk(&mut self, place: usize) -> Result<(), String> {
         let cluster = &self.clusters[place];
-        let log = cluster.data_dir().join("raft.log");
-        let length = fs::metadata(&log).map_err(|error| format!("{} has no length: {error}", log.display()))?.len();
-        // Not more than that: the process's output is in a file, too.
-        let limit = format!("--fsize={}:", length / 2);
+        // The limit holds for the file of the output, too. It ignores the log's length, which a snapshot may cut at any moment.
+        let limit = format!("--fsize={}:", cluster.output().len() + LAST_WORDS);
         let limited = Command::new("prlimit").args(["--pid", &cluster.pid().to_string(), &limit]).status();
         if !limited.is_ok_and(|status| status.success()) {
             return Err(format!("prlimit {limit} failed"));

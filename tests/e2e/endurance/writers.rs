@@ -23,10 +23,12 @@ const LENGTH_MAX: usize = 8 << 10;
 const LARGE: (u32, usize) = (200, 200 << 10);
 /// One in this many writes is a deletion.
 const DELETIONS: u32 = 20;
-/// How long an unanswered creation may stay in flight. Proposals wait 30 s, and forwarding adds 10 s.
-const UNDER_WAY: Duration = Duration::from_mins(1);
+/// How long an unanswered creation may stay in flight. A member sleeps 60 s, proposals wait 30 s, and forwarding adds 10 s.
+const UNDER_WAY: Duration = Duration::from_mins(2);
 /// How long it may take until writes are acknowledged again when nothing fails any more.
 const HEALING: Duration = Duration::from_mins(2);
+/// The content type of an apply. It may create a missing object, so a late one must not follow a deletion.
+const APPLY: &str = "application/apply-patch+yaml";
 /// The pause before an unanswered question is asked again.
 const AGAIN: Duration = Duration::from_millis(100);
 
@@ -177,10 +179,18 @@ impl Writer {
             0 => ("PUT", path, JSON, change),
             1 => ("PATCH", path, "application/merge-patch+json", change),
             2 => ("PATCH", path, "application/strategic-merge-patch+json", change),
-            3 => ("PATCH", applied, "application/apply-patch+yaml", change),
+            3 if !item.open.contains(&Open::Deletion) => ("PATCH", applied, APPLY, change),
             _ => ("PATCH", path, "application/json-patch+json", operations),
         };
-        server.ask(method, &path, kind, body.to_string().into_bytes()).await
+        let answer = server.ask(method, &path, kind, body.to_string().into_bytes()).await;
+        let may_come_late = match &answer {
+            Ok(answer) => answer.code >= 500,
+            Err(why) => !why.contains("ConnectionRefused"),
+        };
+        if kind == APPLY && may_come_late {
+            self.items[place].kept_until = Instant::now() + UNDER_WAY;
+        }
+        answer
     }
 
     fn text(&mut self) -> String {
