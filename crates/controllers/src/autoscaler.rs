@@ -5,6 +5,7 @@
 mod behavior;
 mod metric;
 mod replicas;
+mod targets;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use serde_json::{Value, json};
 use self::behavior::History;
 use self::metric::Metric;
 use self::replicas::Workload;
-use crate::object::{count, list, notice, number, patch_status, read, set_condition, text, value_of, warning};
+use self::targets::Targets;
+use crate::object::{count, list, notice, number, patch_status, read, set_condition, text, warning};
 use crate::scale::Scale;
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Watch};
 
@@ -30,6 +32,7 @@ const ACTIVE: &str = "ScalingActive";
 #[derive(Debug, Default)]
 pub struct AutoscalerController {
     states: BTreeMap<ObjectKey, State>,
+    targets: Targets,
 }
 
 /// The memory of one autoscaler. A new leader starts without it, and so waits a whole window before it scales down.
@@ -84,7 +87,7 @@ impl Controller for AutoscalerController {
                 &format!("the HPA controller was unable to update the target scale: {why}"),
             );
         } else if now >= state.next_round {
-            if let Some(questions) = round.run(state) {
+            if let Some(questions) = round.run(state, &mut self.targets) {
                 return questions.into();
             }
             state.next_round = now + PERIOD;
@@ -127,7 +130,7 @@ struct Round<'a> {
 
 impl Round<'_> {
     /// Decides, or returns the requests for the metrics that the decision needs.
-    fn run(&mut self, state: &mut State) -> Option<Vec<Action>> {
+    fn run(&mut self, state: &mut State, targets: &mut Targets) -> Option<Vec<Action>> {
         let (view, key, spec) = (self.context.view, self.object.key(), self.spec);
         let [version, kind, name] = ["apiVersion", "kind", "name"].map(|field| text(&spec["scaleTargetRef"][field]));
         let scale = match Scale::of(view, &key.namespace, version, kind, name) {
@@ -152,7 +155,7 @@ impl Round<'_> {
                 "ScalingDisabled",
                 "scaling is disabled since the replica count of the target is zero",
             );
-        } else if let Some(rival) = self.rival() {
+        } else if let Some(rival) = targets.rival(view, self.object) {
             self.fail(ACTIVE, "AmbiguousSelector", &format!("the HPA {rival:?} controls the same target"));
         } else if scale.desired > most {
             self.rescale(&mut state.history, &scale, most, "Current number of replicas above Spec.MaxReplicas");
@@ -168,16 +171,6 @@ impl Round<'_> {
             self.fail(ACTIVE, "InvalidSelector", "the HPA target's scale is missing a selector");
         }
         None
-    }
-
-    /// Another autoscaler of the same target. The two would undo each other's changes.
-    fn rival(&self) -> Option<String> {
-        let (view, key) = (self.context.view, self.object.key());
-        let mut others = view.list(&key.resource, Some(&key.namespace)).filter(|other| other.key() != key);
-        let target = &self.spec["scaleTargetRef"];
-        let rival = others
-            .find(|other| value_of(view, other).is_some_and(|other| other["spec"]["scaleTargetRef"] == *target))?;
-        Some(rival.key().name.to_string())
     }
 
     /// Scales to the largest size that a metric asks for, as far as the behavior allows.

@@ -10,6 +10,8 @@ use coracle_base::Now;
 use coracle_store::View;
 use serde_json::Value;
 
+use crate::PodIndex;
+
 /// The subject of a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Watched {
@@ -36,22 +38,29 @@ pub struct Watch {
     pub on: Watched,
     /// Maps a changed object to the keys to reconcile. The manager calls it for the old and the new state when they differ.
     pub keys: fn(&View, &Object) -> Vec<ObjectKey>,
+    /// Whether `keys` reads only the key and the metadata. One call then serves a change of spec or status.
+    pub reads_only_metadata: bool,
 }
 
 impl Watch {
     /// A watch of one resource.
     pub fn of(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on: Watched::Resource(resource), keys }
+        Self { on: Watched::Resource(resource), keys, reads_only_metadata: false }
     }
 
-    /// A watch of every resource.
+    /// A watch of one resource whose `keys` reads only an object's key and metadata.
+    pub fn of_metadata(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
+        Self { reads_only_metadata: true, ..Self::of(resource, keys) }
+    }
+
+    /// A watch of every resource, whose `keys` reads only an object's key and metadata.
     pub fn every(keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on: Watched::Every, keys }
+        Self { on: Watched::Every, keys, reads_only_metadata: true }
     }
 
     /// A watch of the controller's own kind: it reconciles the changed object's key.
     pub fn own(resource: GroupResource) -> Self {
-        Self::of(resource, |_, object| vec![object.key().clone()])
+        Self::of_metadata(resource, |_, object| vec![object.key().clone()])
     }
 }
 
@@ -226,6 +235,8 @@ impl From<Vec<Action>> for Outcome {
 pub struct Context<'a> {
     /// The state.
     pub view: &'a View,
+    /// The pods of that state.
+    pub pods: &'a PodIndex,
     /// The time.
     pub now: Now,
 }

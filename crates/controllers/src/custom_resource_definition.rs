@@ -143,7 +143,7 @@ impl Controller for CrdFinalizer {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Context { view, now } = context;
+        let Context { view, now, .. } = context;
         let Some(object) = view.object(key).filter(|object| waits(object)) else { return Outcome::default() };
         let registry = view.registry();
         if let Some(definition) = registry.definition_named(&key.name) {

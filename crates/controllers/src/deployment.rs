@@ -34,7 +34,7 @@ impl Controller for DeploymentController {
         vec![
             Watch::own(DEPLOYMENTS),
             Watch::of(REPLICA_SETS, deployments_of_set),
-            Watch::of(PODS, recreating_deployment_of_pod),
+            Watch::of_metadata(PODS, recreating_deployment_of_pod),
         ]
     }
 
@@ -94,13 +94,13 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
     let (mut sets, mut claims) = (Vec::new(), Vec::new());
     for set in view.list(&REPLICA_SETS, Some(&object.key().namespace)) {
         let metadata = set.metadata();
-        let matches = selector.matches(&metadata.labels);
+        let matches = || selector.matches(&metadata.labels);
         let without_own = || owner_references(set, |reference| Some(&reference.uid) != own.as_ref(), None);
         match metadata.controller() {
             Some(reference) if Some(&reference.uid) != own.as_ref() => {}
-            Some(_) if matches => sets.extend(ReplicaSet::of(view, set)),
+            Some(_) if matches() => sets.extend(ReplicaSet::of(view, set)),
             Some(_) => claims.push(patch(set, None, json!({"metadata": {"ownerReferences": without_own()}}))),
-            None if !matches || going || metadata.deletion_timestamp.is_some() => {}
+            None if !matches() || going || metadata.deletion_timestamp.is_some() => {}
             None => {
                 let own = controller_reference(object, &DEPLOYMENT);
                 let references = owner_references(set, |_| true, Some(own));

@@ -21,7 +21,7 @@ const CONDITION: &str = "DisruptionAllowed";
 const DELETION_WAIT: Duration = Duration::from_mins(2);
 /// When a budget is computed again whose pods have an owner without a readable scale.
 const RETRY: Duration = Duration::from_secs(30);
-/// The rest after a reconcile, for each pod of the namespace.
+/// The rest after a reconcile, for each selected pod.
 const REST_A_POD: Duration = Duration::from_micros(20);
 
 /// The controller of PodDisruptionBudgets.
@@ -36,15 +36,14 @@ impl Controller for DisruptionController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(POD_DISRUPTION_BUDGETS),
-            Watch::of(PODS, |view, pod| selecting(view, &POD_DISRUPTION_BUDGETS, pod)),
+            Watch::of_metadata(PODS, |view, pod| selecting(view, &POD_DISRUPTION_BUDGETS, pod)),
         ]
     }
 
-    fn reconcile(&mut self, Context { view, now }: Context<'_>, key: &ObjectKey) -> Outcome {
+    fn reconcile(&mut self, Context { view, pods, now }: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some((object, budget)) = read(view, key) else { return Outcome::default() };
         let (selector, generation) = (selector_of(&budget), object.metadata().generation);
-        let selected = view.list(&PODS, Some(&key.namespace)).filter(|pod| selector.matches(&pod.metadata().labels));
-        let pods: Vec<PodEntry> = selected.filter_map(|pod| PodEntry::of(view, pod)).collect();
+        let pods = pods.selected(&key.namespace, &selector);
         let mut stale = budget["status"]["disruptedPods"].as_object().cloned().unwrap_or_default();
         let (mut healthy, mut waits) = (0, Vec::new());
         for entry in pods.iter().filter(|entry| !entry.is_going()) {
@@ -104,7 +103,7 @@ impl Controller for DisruptionController {
             actions: patch_status(&object, &budget, status)
                 .map_or_else(Vec::new, |write| [write].into_iter().chain(event).collect()),
             requeue_after: waits.into_iter().min(),
-            rest: REST_A_POD * view.count(&PODS, Some(&key.namespace)) as u32,
+            rest: REST_A_POD * pods.len() as u32,
         }
     }
 }

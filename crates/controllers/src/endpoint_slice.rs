@@ -1,6 +1,8 @@
 //! EndpointSlices: where a Service's pods are, in slices of a hundred, so that one pod's change rewrites one slice.
 
-use std::collections::BTreeMap;
+mod settled;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::{Value, json};
 
+use self::settled::Settled;
 use crate::object::{controller_reference, delete, list, patch, read, text, value_of};
 use crate::pod::PodEntry;
 use crate::service::{self, hostname, is_headless, publishes_unready, services_of_pod, target_reference};
@@ -28,12 +31,14 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 #[derive(Debug)]
 pub struct EndpointSliceController {
     rng: Rng,
+    /// Only Services with a full slice have an entry.
+    settled: BTreeMap<ObjectKey, Settled>,
 }
 
 impl EndpointSliceController {
     /// A controller that draws the names of slices from `rng`.
     pub fn new(rng: Rng) -> Self {
-        Self { rng }
+        Self { rng, settled: BTreeMap::new() }
     }
 }
 
@@ -43,20 +48,34 @@ impl Controller for EndpointSliceController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(SERVICES), Watch::of(PODS, services_of_pod), Watch::of(ENDPOINT_SLICES, service_of_slice)]
+        vec![
+            Watch::own(SERVICES),
+            Watch::of_metadata(PODS, services_of_pod),
+            Watch::of(ENDPOINT_SLICES, service_of_slice),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let mut settled = self.settled.remove(key).unwrap_or_default();
         // Slices of a service that is gone are the garbage collector's.
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
         if object.metadata().deletion_timestamp.is_some() {
             return Outcome::default();
         }
         let Some(selector) = service::selector(&value) else { return Outcome::default() };
-        let pods = service::pods(context.view, &key.namespace, &selector);
+        let mut pods = service::pods(context.pods, &key.namespace, &selector);
         let rest = REST_PER_POD * pods.len() as u32;
-        let plan = Plan { view: context.view, service: &object, value: &value };
-        Outcome { actions: plan.actions(&pods, &mut self.rng), requeue_after: None, rest }
+        settled.subtract(context.view, &object, &mut pods);
+        let plan = Plan { view: context.view, service: &object, value: &value, settled: &settled };
+        let (actions, existing) = (plan.actions(&pods, &mut self.rng), plan.existing());
+        let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect();
+        for slice in existing.iter().filter(|slice| !changed.contains(slice.object.key())) {
+            settled.note(context.view, &slice.object);
+        }
+        if !settled.is_empty() {
+            self.settled.insert(key.clone(), settled);
+        }
+        Outcome { actions, requeue_after: None, rest }
     }
 }
 
@@ -90,6 +109,7 @@ struct Plan<'a> {
     view: &'a View,
     service: &'a Object,
     value: &'a Value,
+    settled: &'a Settled,
 }
 
 impl Plan<'_> {
@@ -100,7 +120,7 @@ impl Plan<'_> {
             let (_, endpoints) = groups.entry(Value::from(ports.clone()).to_string()).or_insert((ports, Vec::new()));
             endpoints.push(self.endpoint(entry));
         }
-        if groups.is_empty() {
+        if groups.is_empty() && self.settled.is_empty() {
             // A slice without endpoints says that the service is known and has no pods.
             groups.insert("[]".into(), (Vec::new(), Vec::new()));
         }
@@ -129,7 +149,10 @@ impl Plan<'_> {
     fn existing(&self) -> Vec<Slice> {
         let service = &self.service.key().name;
         self.view
-            .list(&ENDPOINT_SLICES, Some(&self.service.key().namespace))
+            .indexed(&ENDPOINT_SLICES, &format!("metadata.labels.{SERVICE_NAME}"), service)
+            .filter(|object| {
+                object.key().namespace == self.service.key().namespace && !self.settled.contains(object.key())
+            })
             .filter(|object| service_of_slice(self.view, object).first().is_some_and(|key| key.name == *service))
             .filter(|object| object.metadata().deletion_timestamp.is_none())
             .filter_map(|object| {

@@ -33,7 +33,11 @@ impl Controller for EndpointsController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(SERVICES), Watch::of(PODS, services_of_pod), Watch::of(ENDPOINTS, service_of_endpoints)]
+        vec![
+            Watch::own(SERVICES),
+            Watch::of_metadata(PODS, services_of_pod),
+            Watch::of(ENDPOINTS, service_of_endpoints),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -46,7 +50,7 @@ impl Controller for EndpointsController {
             return ours.map(|(object, _)| delete(&object, None)).into_iter().collect::<Vec<_>>().into();
         };
         let Some(selector) = service::selector(&value) else { return Outcome::default() };
-        let pods = service::pods(context.view, &key.namespace, &selector);
+        let pods = service::pods(context.pods, &key.namespace, &selector);
         let rest = REST_PER_POD * pods.len() as u32;
         let (subsets, truncated) = subsets(&object, &value, &pods);
         let labels = labels(&object, &value);

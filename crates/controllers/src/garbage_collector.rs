@@ -51,16 +51,22 @@ impl Controller for GarbageCollector {
     }
 }
 
-/// The objects to check after a change: the object itself; its dependents, once it is gone; and its owners that wait for it.
+/// The objects to check after a change: the object itself, unless its owners stay; its dependents, once it is gone; and its owners that wait for it.
 fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     let metadata = object.metadata();
     let mut keys = Vec::new();
     let is_last = |owner: &Object| waits(owner, FOREGROUND) || waits(owner, ORPHAN);
-    if is_last(object) || !metadata.owner_references.is_empty() {
-        keys.push(object.key().clone());
+    let mut is_in_doubt = is_last(object);
+    for reference in &metadata.owner_references {
+        let owner = view.by_uid(&reference.uid);
+        is_in_doubt |= owner.is_none_or(|owner| {
+            is_last(owner) || owner.key().namespace != object.key().namespace || *owner.key().name != reference.name
+        });
+        keys.extend(owner.filter(|owner| is_last(owner)).map(|owner| owner.key().clone()));
     }
-    let owners = metadata.owner_references.iter().filter_map(|reference| view.by_uid(&reference.uid));
-    keys.extend(owners.filter(|owner| is_last(owner)).map(|owner| owner.key().clone()));
+    if is_in_doubt {
+        keys.insert(0, object.key().clone());
+    }
     if let Some(uid) = &metadata.uid
         && (is_last(object) || view.by_uid(uid).is_none())
     {

@@ -69,7 +69,7 @@ impl Controller for JobController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Context { view, now } = context;
+        let Context { view, now, .. } = context;
         if key.resource == PODS {
             let pod = view.object(key).filter(|pod| is_abandoned(view, pod));
             return Vec::from_iter(pod.map(|pod| set_finalizer(pod, TRACKING, false))).into();
@@ -84,7 +84,7 @@ impl Controller for JobController {
         }
         let job = Workload { object: &object, value: &value, gvk: JOB, finalizer: Some(TRACKING) };
         let mut actions = Vec::new();
-        let pods = job.claim(view, &mut actions);
+        let pods = job.claim(context.pods, &mut actions);
         if !actions.is_empty() {
             return actions.into();
         }

@@ -7,9 +7,12 @@
 
 mod aggregated;
 mod controller;
+mod cursor;
 mod manager;
+mod node;
 mod object;
 mod pod;
+mod pod_index;
 mod queue;
 mod scale;
 mod workload;
@@ -68,6 +71,7 @@ pub use namespace::NamespaceController;
 pub use node_lifecycle::NodeLifecycleController;
 pub use persistent_volume::PersistentVolumeController;
 pub use pod_garbage_collector::PodGarbageCollector;
+pub use pod_index::PodIndex;
 pub use policy_status::PolicyStatusController;
 pub use replica_set::ReplicaSetController;
 pub use resource_quota::ResourceQuotaController;

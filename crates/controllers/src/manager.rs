@@ -13,7 +13,7 @@ use coracle_base::{Instant, Now, caught};
 use coracle_store::{Change, Sweep, View};
 
 use crate::queue::{Queue, Slot};
-use crate::{Action, Context, Controller, EventRecord, EventType, Failure, Verb, Watch};
+use crate::{Action, Context, Controller, EventRecord, EventType, Failure, PodIndex, Verb, Watch};
 
 /// How many actions of one key are taken at a time: a step that turns them into requests stays under a millisecond.
 pub(crate) const ACTIONS_MAX: usize = 100;
@@ -52,6 +52,7 @@ pub struct Manager {
     interested: BTreeMap<GroupResource, Vec<usize>>,
     /// The remainder of a resync.
     sweep: Sweep,
+    pods: PodIndex,
     queue: Queue,
     in_flight: BTreeMap<WorkId, InFlight>,
     /// Keys whose actions are not settled, and whether they changed meanwhile.
@@ -78,6 +79,7 @@ impl Manager {
             watches,
             interested: BTreeMap::new(),
             sweep: Sweep::default(),
+            pods: PodIndex::default(),
             queue: Queue::default(),
             in_flight: BTreeMap::new(),
             busy: BTreeMap::new(),
@@ -90,8 +92,12 @@ impl Manager {
 
     /// Takes note of a change; `view` is a state that has it.
     pub fn observe(&mut self, view: &View, change: &Change) {
-        for object in [&change.old, &change.new].into_iter().flatten() {
-            self.wake(view, object);
+        self.pods.follow(view);
+        if let Some(old) = &change.old {
+            self.wake(view, old, false);
+        }
+        if let Some(new) = &change.new {
+            self.wake(view, new, change.old.as_ref().is_some_and(|old| old.metadata() == new.metadata()));
         }
     }
 
@@ -107,7 +113,7 @@ impl Manager {
             let slice = self.sweep.next(view, room);
             room -= slice.len();
             for object in slice {
-                self.wake(view, object);
+                self.wake(view, object, false);
             }
         }
     }
@@ -130,6 +136,12 @@ impl Manager {
     /// Reconciles at most `budget` keys that are due and returns their actions.
     pub fn next(&mut self, view: &View, now: Now, budget: usize) -> Vec<Work> {
         self.now = now.mono;
+        self.pods.follow(view);
+        self.pods.load(view, OBJECTS_PER_SLICE);
+        if !self.pods.is_complete() {
+            // A workload would replace the pods that the index still lacks.
+            return Vec::new();
+        }
         self.sweep(view);
         self.ask_again(view, budget);
         let mut works = Vec::new();
@@ -183,7 +195,7 @@ impl Manager {
 
     /// When [`Self::next`] has something to do: the origin means at once.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        if !self.sweep.is_over() || !self.faults.is_empty() {
+        if !self.pods.is_complete() || !self.sweep.is_over() || !self.faults.is_empty() {
             return Some(Instant::ZERO);
         }
         [self.queue.next_wakeup(), self.unheard.next_wakeup()].into_iter().flatten().min()
@@ -194,14 +206,18 @@ impl Manager {
         (self.queue.len(), self.in_flight.len())
     }
 
-    fn wake(&mut self, view: &View, object: &Object) {
+    /// Asks the watches about an object. `metadata_was_seen` skips those that would repeat their last answer.
+    fn wake(&mut self, view: &View, object: &Object, metadata_was_seen: bool) {
         let resource = &object.key().resource;
         if !self.interested.contains_key(resource) {
             let watches = self.watches.iter().enumerate().filter(|(_, (_, watch))| watch.on.includes(resource));
             self.interested.insert(resource.clone(), watches.map(|(at, _)| at).collect());
         }
         for place in 0..self.interested[resource].len() {
-            self.ask(view, self.interested[resource][place], object);
+            let at = self.interested[resource][place];
+            if !(metadata_was_seen && self.watches[at].1.reads_only_metadata) {
+                self.ask(view, at, object);
+            }
         }
     }
 
@@ -256,7 +272,7 @@ impl Manager {
 
     fn reconcile(&mut self, view: &View, now: Now, slot: Slot) -> Option<Work> {
         let controller = &mut self.controllers[slot.0];
-        let mut outcome = match caught(|| controller.reconcile(Context { view, now }, &slot.1)) {
+        let mut outcome = match caught(|| controller.reconcile(Context { view, pods: &self.pods, now }, &slot.1)) {
             Ok(outcome) => outcome,
             Err(panic) => {
                 controller.forget(&slot.1);

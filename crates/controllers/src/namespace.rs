@@ -12,6 +12,7 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::object::{condition_status, delete, list, patch_status, read, set_condition};
+use crate::workload::REST_PER_POD;
 use crate::{Action, Context, Controller, Outcome, Watch, aggregated};
 
 /// How many objects are deleted at once; the manager takes no more.
@@ -55,7 +56,10 @@ impl Controller for NamespaceController {
         for (r#type, status, reason, message) in content.conditions() {
             set_condition(&mut conditions, r#type, status, reason, &message, context.now.wall);
         }
-        patch_status(&object, &value, json!({"conditions": conditions})).into_iter().collect::<Vec<_>>().into()
+        let actions = Vec::from_iter(patch_status(&object, &value, json!({"conditions": conditions})));
+        // Each object that goes wakes the namespace, and this look read all that remain.
+        let rest = REST_PER_POD * content.counts.values().sum::<usize>().saturating_sub(BATCH_MAX) as u32;
+        Outcome { actions, requeue_after: None, rest }
     }
 }
 

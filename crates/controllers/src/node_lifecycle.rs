@@ -4,7 +4,7 @@
 //! heartbeats yet, so every node gets a whole grace period from then, and again after the clock jumped. A node that is heard of
 //! again reports its own conditions; this controller never writes that one is ready.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,14 +12,18 @@ use coracle_api::resources::{NODES, PODS};
 use coracle_api::settings::{ClusterSettings, SETTINGS, SettingsObject};
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Instant, Now};
-use coracle_store::View;
+use coracle_store::{Change, View};
 use serde_json::{Value, json};
 
-use crate::object::{condition, condition_status, list, patch, patch_status, read, text, value_of};
+use crate::cursor::Cursor;
+use crate::node::{NodeHealth, node_key};
+use crate::object::{condition, condition_status, list, patch, patch_status, text, value_of};
 use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch};
 
 /// How long a new node may take to report for the first time.
 const STARTUP_GRACE: Duration = Duration::from_mins(1);
+/// A check that comes this late shows a busy leader, which may not have taken its heartbeats either.
+const LATE: Duration = Duration::from_secs(2);
 /// How far apart evictions of nodes are (0.1 nodes a second), and in a large cluster of which more than half is ill (0.01).
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL_ILL: Duration = Duration::from_secs(100);
@@ -55,6 +59,11 @@ pub struct NodeLifecycleController {
     registered: BTreeMap<String, Option<Uid>>,
     /// When the next node may be evicted.
     next_eviction: Instant,
+    /// When each node's silence should be checked next.
+    due: BTreeMap<Arc<str>, Instant>,
+    /// The nodes that are not ready or silent, as of `cursor`.
+    ill: BTreeSet<Arc<str>>,
+    cursor: Cursor,
 }
 
 impl Controller for NodeLifecycleController {
@@ -80,15 +89,17 @@ impl Controller for NodeLifecycleController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let name: &str = &key.name;
-        let Some((object, value)) = read(context.view, key) else {
+        let Some(object) = context.view.object(key) else {
             self.forget(key);
             return Outcome::default();
         };
+        // The values of thousands of nodes would displace all others in the view's cache.
+        let value = object.value(None);
         let mut actions = Vec::new();
         if self.registered.insert(name.to_owned(), object.metadata().uid.clone()) != Some(object.metadata().uid.clone())
         {
             let message = format!("Node {name} event: Registered Node {name} in Controller");
-            actions.push(node_event(&object, EventType::Normal, "RegisteredNode", message));
+            actions.push(node_event(object, EventType::Normal, "RegisteredNode", message));
         }
         let ready = condition_status(list(&value["status"]["conditions"]), "Ready");
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
@@ -97,16 +108,23 @@ impl Controller for NodeLifecycleController {
             // Only the node itself says whether it is ready: that is a sign of life, though its next heartbeat is still to come.
             *heard = context.now.mono;
         }
-        let heard = *heard;
-        let silence = context.now.mono.saturating_since(heard);
         let never_reported = condition(list(&value["status"]["conditions"]), "Ready").is_none();
         let grace = if never_reported { STARTUP_GRACE } else { settings(context.view).node_grace() };
+        let is_late = self.due.remove(name).is_some_and(|due| context.now.mono > due + LATE);
+        let deadline = *heard + grace;
+        if deadline > context.now.mono {
+            self.due.insert(Arc::clone(&key.name), deadline);
+        } else if is_late {
+            // The node gets the time for one more heartbeat. That check has no entry in `due`, so a busy leader still finds dead nodes.
+            *heard = *heard + context.now.mono.saturating_since(deadline) + settings(context.view).heartbeat_interval();
+        }
+        let silence = context.now.mono.saturating_since(*heard);
         if silence >= grace
-            && let Some(action) = mark_unknown(context, &object, &value, never_reported)
+            && let Some(action) = mark_unknown(context, object, &value, never_reported)
         {
             actions.push(action);
             let message = format!("Node {name} status is now: NodeNotReady");
-            actions.push(node_event(&object, EventType::Normal, "NodeNotReady", message));
+            actions.push(node_event(object, EventType::Normal, "NodeNotReady", message));
             // Taints follow the condition, at the next look.
             return actions.into();
         }
@@ -115,11 +133,11 @@ impl Controller for NodeLifecycleController {
         if let Some(taints) = taints(context, &value, evict) {
             changes["spec"]["taints"] = taints;
         }
-        if let Some(labels) = old_labels(&object) {
+        if let Some(labels) = old_labels(object) {
             changes["metadata"]["labels"] = labels;
         }
         if changes != json!({}) {
-            actions.push(patch(&object, None, changes));
+            actions.push(patch(object, None, changes));
         }
         if !never_reported && ready != "True" {
             actions.extend(mark_pods(context, name));
@@ -131,6 +149,7 @@ impl Controller for NodeLifecycleController {
     fn forget(&mut self, key: &ObjectKey) {
         let name: &str = &key.name;
         self.heard.remove(name);
+        self.due.remove(name);
         self.ready.remove(name);
         self.registered.remove(name);
     }
@@ -148,16 +167,8 @@ fn settings(view: &View) -> ClusterSettings {
 
 /// A pod of a node that is not ready: it may have come to the node after that, or turned ready.
 fn silent_node_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
-    let node = pod.attribute("spec.nodeName");
-    if node.is_empty() {
-        return Vec::new();
-    }
-    let key = ObjectKey::new(NODES, "", node);
-    let silent = view.object(&key).and_then(|object| value_of(view, object)).is_some_and(|value| {
-        let ready = condition_status(list(&value["status"]["conditions"]), "Ready").to_owned();
-        !ready.is_empty() && ready != "True"
-    });
-    if silent { vec![key] } else { Vec::new() }
+    let silent = NodeHealth::under(view, pod).is_some_and(|node| !node.ready.is_empty() && node.ready != "True");
+    if silent { Vec::from_iter(node_key(pod)) } else { Vec::new() }
 }
 
 fn node_event(node: &Object, event_type: EventType, reason: &'static str, message: String) -> Action {
@@ -192,17 +203,34 @@ fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_report
 }
 
 impl NodeLifecycleController {
+    /// How many nodes are not ready or silent. It reads only the nodes that changed since the last count.
+    fn count_ill(&mut self, view: &View) -> usize {
+        let changes = self.cursor.advance(view, &NODES);
+        let nodes: Vec<&Arc<Object>> = if let Some(changes) = &changes {
+            changes.iter().filter_map(Change::object).collect()
+        } else {
+            self.ill.clear();
+            view.list(&NODES, None).collect()
+        };
+        for node in nodes {
+            let key = node.key();
+            if view.typed::<NodeHealth>(key).is_some_and(|health| matches!(health.ready.as_str(), "False" | "Unknown"))
+            {
+                self.ill.insert(Arc::clone(&key.name));
+            } else {
+                self.ill.remove(&key.name);
+            }
+        }
+        self.ill.len()
+    }
+
     /// Whether pods may be driven off this node now, and when to ask again.
     fn may_evict(&mut self, context: Context<'_>, node: &Value) -> (bool, Option<Duration>) {
         let Some(key) = silence_taint(node) else { return (false, None) };
         if has_taint(node, key, "NoExecute") {
             return (true, None);
         }
-        let (mut total, mut ill) = (0, 0);
-        for object in context.view.list(&NODES, None) {
-            total += 1;
-            ill += usize::from(value_of(context.view, object).is_some_and(|value| silence_taint(&value).is_some()));
-        }
+        let (total, ill) = (context.view.count(&NODES, None), self.count_ill(context.view));
         let mostly_ill = ill > 2 && ill * 100 >= ILL_PERCENT * total;
         if ill == total || (mostly_ill && total <= SMALL_CLUSTER) {
             // If no node is ready, the fault is probably the leader's: pods stay where they are.
@@ -288,7 +316,7 @@ fn taints(context: Context<'_>, node: &Value, evict: bool) -> Option<Value> {
 fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
     let pods = context.view.by_attribute(&PODS, "spec.nodeName", node).into_iter().flatten();
     let mut actions = Vec::new();
-    for object in pods.filter(|object| is_ready(context.view, object)).take(PODS_MAX) {
+    for object in pods.filter(|object| is_ready(context, object)).take(PODS_MAX) {
         let Some(value) = value_of(context.view, object) else { continue };
         let mut conditions = list(&value["status"]["conditions"]).to_vec();
         for ready in conditions.iter_mut().filter(|condition| condition["type"] == "Ready") {
@@ -303,8 +331,8 @@ fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
     actions
 }
 
-fn is_ready(view: &View, pod: &Arc<Object>) -> bool {
-    view.decode::<crate::pod::Pod>(pod).is_some_and(|pod| pod.is_ready())
+fn is_ready(context: Context<'_>, pod: &Object) -> bool {
+    context.pods.pod(pod.key()).is_some_and(|entry| entry.pod.is_ready())
 }
 
 #[cfg(test)]

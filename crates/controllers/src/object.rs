@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_api::{GroupResource, Gvk, LabelSelector, Object, ObjectKey, OwnerReference, Uid};
 use coracle_base::Timestamp;
 use coracle_store::View;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{Action, EventRecord, EventType, Patch};
@@ -78,11 +79,22 @@ pub(crate) fn controller_key(object: &Object, resource: &GroupResource, kind: &s
     (reference.kind == kind).then(|| ObjectKey::new(resource.clone(), &object.key().namespace, &reference.name))
 }
 
+/// An object's parsed `spec.selector`, for the view's cache.
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+struct Selector(LabelSelector);
+
+impl From<Value> for Selector {
+    fn from(value: Value) -> Self {
+        Self(selector_of(&value))
+    }
+}
+
 /// The possible adopters of an orphan: the objects of its namespace whose `spec.selector` matches its labels.
 pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) -> Vec<ObjectKey> {
     let labels = &orphan.metadata().labels;
     view.list(resource, Some(&orphan.key().namespace))
-        .filter(|object| value_of(view, object).is_some_and(|value| selector_of(&value).matches(labels)))
+        .filter(|object| view.decode::<Selector>(object).is_some_and(|selector| selector.0.matches(labels)))
         .map(|object| object.key().clone())
         .collect()
 }

@@ -1,12 +1,13 @@
-//! The controllers' view of a Pod. It is narrow, because each change of an owner may read a thousand pods.
+//! The controllers' view of a Pod. It is narrow, because the leader keeps one for every pod.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use coracle_api::quota::Usage;
+use coracle_api::resources::PODS;
 use coracle_api::{Object, Uid};
 use coracle_base::Timestamp;
-use coracle_store::View;
 use serde::{Deserialize, Deserializer};
 
 /// The annotation that says how much it costs to delete a pod, compared to others of its set.
@@ -18,6 +19,8 @@ pub(crate) struct Pod {
     metadata: PodMetadata,
     pub(crate) spec: PodSpec,
     pub(crate) status: PodStatus,
+    #[serde(skip)]
+    usage: OnceLock<Arc<Usage>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -37,8 +40,6 @@ pub(crate) struct PodSpec {
     pub(crate) containers: Vec<Container>,
     #[serde(deserialize_with = "nullable")]
     pub(crate) init_containers: Vec<Container>,
-    #[serde(deserialize_with = "nullable")]
-    pub(crate) tolerations: Vec<Toleration>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -170,8 +171,9 @@ pub(crate) struct PodEntry {
 }
 
 impl PodEntry {
-    pub(crate) fn of(view: &View, object: &Arc<Object>) -> Option<Self> {
-        Some(Self { object: Arc::clone(object), pod: view.decode::<Pod>(object)? })
+    /// Its share of quotas, computed when the first quota asks.
+    pub(crate) fn usage(&self) -> Arc<Usage> {
+        Arc::clone(self.pod.usage.get_or_init(|| Arc::new(Usage::of(&PODS, &self.object.value(None)))))
     }
 
     /// Neither ended nor going away.

@@ -9,6 +9,7 @@ use coracle_base::{Instant, Timestamp};
 use coracle_store::View;
 use serde_json::json;
 
+use crate::node::node_key;
 use crate::object::{list, patch, patch_status, set_condition, value_of};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Outcome, Watch};
@@ -66,11 +67,15 @@ impl Controller for PodGarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(PODS), Watch::of(NODES, pods_of_gone_node)]
+        vec![Watch::of(PODS, leftover), Watch::of(NODES, pods_of_gone_node)]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some(entry) = context.view.object(key).and_then(|object| PodEntry::of(context.view, object)) else {
+        if key.resource == NODES {
+            self.missing.remove(&*key.name);
+            return Outcome::default();
+        }
+        let Some(entry) = context.pods.pod(key) else {
             self.forget_ended(key);
             return Outcome::default();
         };
@@ -103,7 +108,7 @@ impl Controller for PodGarbageCollector {
                 ..Outcome::default()
             };
         }
-        fail_and_force(context, &entry).into()
+        fail_and_force(context, entry).into()
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -111,9 +116,18 @@ impl Controller for PodGarbageCollector {
     }
 }
 
+/// A pod that has ended, lost its node, or terminates without one.
+fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
+    let is_going = pod.metadata().deletion_timestamp.is_some();
+    let is_leftover = matches!(pod.attribute("status.phase"), "Succeeded" | "Failed")
+        || node_key(pod).map_or(is_going, |node| view.object(&node).is_none());
+    if is_leftover { vec![pod.key().clone()] } else { Vec::new() }
+}
+
+/// The pods of a deleted node. An existing node gives its own key, which ends its quarantine.
 fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
     if view.object(node.key()).is_some() {
-        return Vec::new();
+        return vec![node.key().clone()];
     }
     let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
     pods.into_iter().flatten().map(|pod| pod.key().clone()).collect()

@@ -5,14 +5,21 @@ use std::time::Duration;
 
 use coracle_api::resources::{PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS};
 use coracle_api::{Gvk, ObjectKey};
-use coracle_base::Rng;
+use coracle_base::{Instant, Rng};
 
+use self::status::Counts;
+use self::surplus::Ranking;
+use crate::manager::ACTIONS_MAX;
 use crate::object::{number, read};
 use crate::pod::PodEntry;
-use crate::workload::{Batches, Hold, REST_PER_POD, Workload, first_to_go, min_ready, owners_of};
+use crate::workload::{Batches, Hold, REST_PER_POD, Workload, owners_of};
 use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
 
 mod status;
+mod surplus;
+
+/// How long the status of a large set may lag behind its pods.
+const STATUS_LAG_MAX: Duration = Duration::from_secs(1);
 
 /// The controller's memory of a set between reconciles.
 #[derive(Debug, Default)]
@@ -20,6 +27,9 @@ struct Progress {
     batches: Batches,
     /// Pods that failed as soon as they were there.
     hold: Hold,
+    ranking: Ranking,
+    /// When the status goes before a full batch.
+    status_due: Instant,
 }
 
 /// The controller of ReplicaSets, or of ReplicationControllers.
@@ -37,7 +47,7 @@ impl ReplicaSetController {
     pub fn new(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICA_SETS),
-            Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet")),
+            Watch::of_metadata(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet")),
         ];
         Self { name: "replicaset-controller", gvk: REPLICA_SET, watches, rng, progress: BTreeMap::new() }
     }
@@ -46,7 +56,9 @@ impl ReplicaSetController {
     pub fn of_replication_controllers(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICATION_CONTROLLERS),
-            Watch::of(PODS, |view, pod| owners_of(view, pod, &REPLICATION_CONTROLLERS, "ReplicationController")),
+            Watch::of_metadata(PODS, |view, pod| {
+                owners_of(view, pod, &REPLICATION_CONTROLLERS, "ReplicationController")
+            }),
         ];
         Self { name: "replication-controller", gvk: REPLICATION_CONTROLLER, watches, ..Self::new(rng) }
     }
@@ -68,13 +80,14 @@ impl Controller for ReplicaSetController {
         };
         let progress = self.progress.entry(key.clone()).or_default();
         let set = Workload { object: &object, value: &value, gvk: self.gvk.clone(), finalizer: None };
-        let mut actions = Vec::new();
-        let pods = set.claim(context.view, &mut actions);
+        let mut actions = set.claims(context.pods);
         if !actions.is_empty() {
             return actions.into();
         }
         progress.batches.report(context.view, &set, &mut actions);
-        let held = progress.hold.note(context.now, &object, &pods);
+        let cohorts = context.pods.controlled_by(&object);
+        let failed: Vec<PodEntry> = cohorts.into_iter().flat_map(|(_, cohort)| cohort.failed()).cloned().collect();
+        let held = progress.hold.note(context.now, &object, &failed);
         if let Some((wait, Some(pod))) = &held {
             let message =
                 format!("Back-off {}s creating pods: pod {pod} failed as soon as it was created", wait.as_secs());
@@ -82,16 +95,21 @@ impl Controller for ReplicaSetController {
             progress.batches.start_over();
         }
         let held = held.map(|(wait, _)| wait);
-        let active: Vec<PodEntry> = pods.iter().filter(|entry| entry.is_active()).cloned().collect();
+        let counts = Counts::of(context, &object, &value);
         let before_scaling = actions.len();
         let scaled = object.metadata().deletion_timestamp.is_none()
-            && scale(&set, context, &active, held.is_some(), &mut progress.batches, &mut self.rng, &mut actions);
-        let (status, next) = status::of(context, &object, &value, &active, &pods, progress.batches.failure.as_ref());
-        let requeue_after = [next, held].into_iter().flatten().min();
+            && scale(&set, context, &counts, held.is_some(), progress, &mut self.rng, &mut actions);
+        let status = status::of(context, &object, &value, &counts, progress.batches.failure.as_ref());
+        let requeue_after = [counts.next, held].into_iter().flatten().min();
+        // A full batch and its Events leave no room for a status behind them.
+        let is_overdue = actions.len() >= ACTIONS_MAX && context.now.mono >= progress.status_due;
         // A refused action ends the list, so the condition about a lasting refusal goes before the next attempt.
-        let place = if progress.batches.failure.is_some() { before_scaling } else { actions.len() };
+        let place = if is_overdue || progress.batches.failure.is_some() { before_scaling } else { actions.len() };
+        if place < ACTIONS_MAX {
+            progress.status_due = context.now.mono + STATUS_LAG_MAX;
+        }
         actions.splice(place..place, status);
-        let rest = if scaled { Duration::ZERO } else { REST_PER_POD * pods.len() as u32 };
+        let rest = if scaled { Duration::ZERO } else { STATUS_LAG_MAX.min(REST_PER_POD * counts.all as u32) };
         Outcome { actions, requeue_after, rest }
     }
 
@@ -114,26 +132,25 @@ impl Controller for ReplicaSetController {
 fn scale(
     set: &Workload<'_>,
     context: Context<'_>,
-    active: &[PodEntry],
+    counts: &Counts,
     is_held: bool,
-    batches: &mut Batches,
+    Progress { batches, ranking, .. }: &mut Progress,
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> bool {
     let wanted = usize::try_from(number(&set.value["spec"]["replicas"], 1)).unwrap_or(0);
-    if active.len() == wanted {
+    if counts.active == wanted {
         batches.start_over();
         batches.failure = None;
         return false;
     }
-    if active.len() > wanted {
-        let surplus = first_to_go(context, set.object, min_ready(set.value), active, active.len() - wanted);
+    if counts.active > wanted {
+        let surplus = ranking.take(context, set, counts, counts.active - wanted);
         batches.delete(&surplus, actions);
         return true;
     }
     if !is_held {
-        let generate_name = format!("{}-", set.object.key().name);
-        batches.create(set.object, (active.len()..wanted).map(|_| set.new_pod(&generate_name, rng)), actions);
+        batches.create(set.object, set.new_pods(context.view, rng).take(wanted - counts.active), actions);
     }
     !is_held
 }

@@ -9,11 +9,11 @@ use coracle_api::quota::{Amounts, Quota, Usage};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES};
 use coracle_api::{Object, ObjectKey, Quantity};
 use coracle_store::View;
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::object::{patch, read, value_of};
-use crate::{Context, Controller, Outcome, Watch};
+use crate::pod::PodEntry;
+use crate::{Context, Controller, Outcome, PodIndex, Watch};
 
 /// The rest after a count, for each object that it read.
 const REST_AN_OBJECT: Duration = Duration::from_micros(100);
@@ -21,17 +21,6 @@ const REST_AN_OBJECT: Duration = Duration::from_micros(100);
 /// The controller of ResourceQuotas.
 #[derive(Debug)]
 pub struct ResourceQuotaController;
-
-/// The view's cache keeps a pod's share, so a count decodes only the pods that changed.
-#[derive(Deserialize)]
-#[serde(from = "Value")]
-struct PodUsage(Arc<Usage>);
-
-impl From<Value> for PodUsage {
-    fn from(pod: Value) -> Self {
-        Self(Arc::new(Usage::of(&PODS, &pod)))
-    }
-}
 
 impl Controller for ResourceQuotaController {
     fn name(&self) -> &'static str {
@@ -42,7 +31,7 @@ impl Controller for ResourceQuotaController {
         vec![Watch::own(RESOURCE_QUOTAS), Watch::every(quotas_of)]
     }
 
-    fn reconcile(&mut self, Context { view, now }: Context<'_>, key: &ObjectKey) -> Outcome {
+    fn reconcile(&mut self, Context { view, pods, now }: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some(((object, value), quota)) = read(view, key).zip(view.typed::<Quota>(key)) else {
             return Outcome::default();
         };
@@ -53,7 +42,7 @@ impl Controller for ResourceQuotaController {
             if [PODS, SERVICES, PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS].contains(resource) {
                 outcome.rest += REST_AN_OBJECT * count as u32;
                 for one in view.list(resource, namespace) {
-                    let Some(usage) = usage_of(view, one).filter(|usage| quota.covers(usage)) else { continue };
+                    let Some(usage) = usage_of(view, pods, one).filter(|usage| quota.covers(usage)) else { continue };
                     // A pod that a lost node never confirms as stopped must not block its replacement.
                     let end = one.metadata().deletion_timestamp.filter(|_| *resource == PODS);
                     let left = end.map(|end| end.saturating_since(now.wall));
@@ -91,9 +80,9 @@ fn quotas_of(view: &View, object: &Object) -> Vec<ObjectKey> {
     view.list(&RESOURCE_QUOTAS, Some(namespace)).filter(counts_it).map(|quota| quota.key().clone()).collect()
 }
 
-fn usage_of(view: &View, object: &Arc<Object>) -> Option<Arc<Usage>> {
+fn usage_of(view: &View, pods: &PodIndex, object: &Arc<Object>) -> Option<Arc<Usage>> {
     if object.key().resource == PODS {
-        return view.decode::<PodUsage>(object).map(|usage| Arc::clone(&usage.0));
+        return pods.pod(object.key()).map(PodEntry::usage);
     }
     value_of(view, object).map(|value| Arc::new(Usage::of(&object.key().resource, &value)))
 }

@@ -1,14 +1,25 @@
 //! The pods and ports that a Service selects, for Endpoints and EndpointSlices alike.
 
-use std::sync::Arc;
-
-use coracle_api::resources::{PODS, SERVICES};
+use coracle_api::resources::SERVICES;
 use coracle_api::{LabelSelector, Object, ObjectKey};
 use coracle_store::View;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::object::{list, text, value_of};
+use crate::PodIndex;
+use crate::object::{list, text};
 use crate::pod::{Container, Pod, PodEntry};
+
+/// The view's cache keeps a Service's parsed selector, because each change of a pod needs it.
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+struct ServiceSelector(LabelSelector);
+
+impl From<Value> for ServiceSelector {
+    fn from(service: Value) -> Self {
+        Self(selector(&service).unwrap_or_else(LabelSelector::nothing))
+    }
+}
 
 /// The services of the pod's namespace that select it.
 pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
@@ -17,9 +28,7 @@ pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     view.list(&SERVICES, Some(&pod.key().namespace))
-        .filter(|service| {
-            value_of(view, service).and_then(|value| selector(&value)).is_some_and(|selector| selector.matches(labels))
-        })
+        .filter(|service| view.decode::<ServiceSelector>(service).is_some_and(|selector| selector.0.matches(labels)))
         .map(|service| service.key().clone())
         .collect()
 }
@@ -42,12 +51,10 @@ pub(crate) fn is_headless(service: &Value) -> bool {
 }
 
 /// The selected pods that have an address and have not ended, in name order.
-pub(crate) fn pods(view: &View, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
-    view.list(&PODS, Some(namespace))
-        .filter(|object| selector.matches(&object.metadata().labels))
-        .filter_map(|object: &Arc<Object>| PodEntry::of(view, object))
-        .filter(|entry| !entry.pod.is_terminal() && !entry.pod.status.pod_ip.is_empty())
-        .collect()
+pub(crate) fn pods(index: &PodIndex, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
+    let mut pods = index.selected(namespace, selector);
+    pods.retain(|entry| !entry.pod.is_terminal() && !entry.pod.status.pod_ip.is_empty());
+    pods
 }
 
 /// The service's ports as they are on this pod; a named target port that the pod does not have is left out.

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -18,6 +18,21 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// A node with this annotation has no machine, and opens nothing.
 const FAKE: &str = "kwok.x-k8s.io/node";
+
+/// The fields that say whether the nodes balance a Service.
+const CLASS: Fields =
+    Fields::Only(&[("spec", Fields::Only(&[("type", Fields::All), ("loadBalancerClass", Fields::All)]))]);
+/// The fields that say whether and where a node takes traffic.
+const REACH: Fields = Fields::Only(&[
+    ("metadata", Fields::Only(&[("annotations", Fields::Only(&[(FAKE, Fields::All)]))])),
+    (
+        "status",
+        Fields::Only(&[
+            ("addresses", Fields::All),
+            ("conditions", Fields::Only(&[("type", Fields::All), ("status", Fields::All)])),
+        ]),
+    ),
+]);
 
 /// The controller.
 #[derive(Debug)]
@@ -31,7 +46,7 @@ impl Controller for ServiceLoadBalancerController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::of(SERVICES, with_neighbours),
-            Watch::of(NODES, |view, _| balanced(view)),
+            Watch::of(NODES, |view, node| if is_fake(&node.fields(REACH)) { Vec::new() } else { balanced(view) }),
             Watch::of(ENDPOINT_SLICES, service_of_slice),
         ]
     }
@@ -70,7 +85,7 @@ fn balanced(view: &View) -> Vec<ObjectKey> {
 
 /// A service, and where it is or was balanced those that may want its ports.
 fn with_neighbours(view: &View, service: &Object) -> Vec<ObjectKey> {
-    if !is_ours(&service.value(None)) {
+    if !is_ours(&service.fields(CLASS)) {
         return Vec::new();
     }
     let mut keys = balanced(view);
@@ -117,8 +132,8 @@ fn addresses(view: &View, key: &ObjectKey, service: &Value) -> BTreeSet<String> 
         .list(&NODES, None)
         .filter(|node| local.as_ref().is_none_or(|local| local.contains(&*node.key().name)))
         .filter(|node| !node.metadata().labels.contains_key(EXCLUDED) && node.metadata().deletion_timestamp.is_none())
-        .filter_map(|node| value_of(view, node).map(|value| (*value).clone()))
-        .filter(|node| is_ready(node) && node["metadata"]["annotations"][FAKE].is_null())
+        .map(|node| node.fields(REACH))
+        .filter(|node| is_ready(node) && !is_fake(node))
         .collect();
     let of_type = |wanted: &str| -> BTreeSet<String> {
         let all = nodes.iter().flat_map(|node| list(&node["status"]["addresses"]));
@@ -126,6 +141,10 @@ fn addresses(view: &View, key: &ObjectKey, service: &Value) -> BTreeSet<String> 
     };
     let outside = of_type("ExternalIP");
     if outside.is_empty() { of_type("InternalIP") } else { outside }
+}
+
+fn is_fake(node: &Value) -> bool {
+    !node["metadata"]["annotations"][FAKE].is_null()
 }
 
 fn is_ready(node: &Value) -> bool {

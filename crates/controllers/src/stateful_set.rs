@@ -46,7 +46,7 @@ impl Controller for StatefulSetController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(STATEFUL_SETS),
-            Watch::of(PODS, sets_of_pod),
+            Watch::of_metadata(PODS, sets_of_pod),
             Watch::of(CONTROLLER_REVISIONS, |view, revision| owners_of(view, revision, &STATEFUL_SETS, "StatefulSet")),
             Watch::of(PERSISTENT_VOLUME_CLAIMS, claims::sets_of),
         ]

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Fields, Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_store::View;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::node::NodeHealth;
 use crate::object::{delete, list, patch_status, read, set_condition, text, time, value_of};
-use crate::pod::{PodEntry, Toleration};
+use crate::pod::Toleration;
 use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch};
 
 /// The taint eviction controller.
@@ -31,7 +33,7 @@ impl Controller for TaintEvictionController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some(entry) = context.view.object(key).and_then(|object| PodEntry::of(context.view, object)) else {
+        let Some(entry) = context.pods.pod(key) else {
             self.waiting.remove(key);
             return Outcome::default();
         };
@@ -42,7 +44,7 @@ impl Controller for TaintEvictionController {
         let node = read(context.view, &ObjectKey::new(NODES, "", &entry.pod.spec.node_name));
         let taints = node.as_ref().map_or(&[][..], |(_, value)| list(&value["spec"]["taints"]));
         let now = context.now.wall;
-        match deadline(&entry.pod.spec.tolerations, taints, now) {
+        match deadline(&tolerations(&entry.object), taints, now) {
             None if self.waiting.remove(key) => vec![event(&entry.object, "Cancelling deletion of Pod")].into(),
             None => Outcome::default(),
             Some(at) if at <= now => {
@@ -63,14 +65,14 @@ impl Controller for TaintEvictionController {
 
 /// Only pods of a node that drives pods away are of interest, and those that wait to be.
 fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
-    let node = view.object(&ObjectKey::new(NODES, "", pod.attribute("spec.nodeName")));
-    let drives = node.is_some_and(|node| has_no_execute(view, node));
+    let drives = NodeHealth::under(view, pod).is_some_and(|node| node.evicts);
     if drives { vec![pod.key().clone()] } else { Vec::new() }
 }
 
-fn has_no_execute(view: &View, node: &Arc<Object>) -> bool {
-    value_of(view, node)
-        .is_some_and(|node| list(&node["spec"]["taints"]).iter().any(|taint| taint["effect"] == "NoExecute"))
+fn tolerations(pod: &Object) -> Vec<Toleration> {
+    const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
+    let fields = pod.fields(TOLERATIONS);
+    list(&fields["spec"]["tolerations"]).iter().filter_map(|one| Toleration::deserialize(one).ok()).collect()
 }
 
 /// Called for the node before and after a change, so that pods are woken when a taint comes and when it goes.

@@ -11,7 +11,7 @@ use coracle_base::{Instant, Now, Timestamp};
 use coracle_store::{Change, Entry, Store, StoreOptions, Transaction, View, Write as StoreWrite};
 use serde_json::{Value, json};
 
-use crate::{Action, Context, Controller, Manager, Patch};
+use crate::{Action, Context, Controller, Manager, Patch, PodIndex};
 
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
@@ -168,6 +168,7 @@ impl World {
             && old.as_ref().is_some_and(|old| !old["metadata"]["deletionTimestamp"].is_null());
         let mut attributes = Attributes::new();
         attributes.insert("spec.nodeName".into(), value["spec"]["nodeName"].as_str().unwrap_or_default().into());
+        attributes.insert("status.phase".into(), text(&value["status"]["phase"]).into());
         if let Some(map) = value.as_object_mut() {
             for field in ["kind", "apiVersion"] {
                 map.remove(field);
@@ -380,7 +381,7 @@ pub(crate) fn run(controller: &mut dyn Controller, key: &str, world: &mut World)
     let key = key_of(key);
     for round in 0..ROUNDS_MAX {
         let view = world.view();
-        let outcome = controller.reconcile(Context { view: &view, now: world.now }, &key);
+        let outcome = controller.reconcile(Context { view: &view, pods: &PodIndex::of(&view), now: world.now }, &key);
         if outcome.actions.is_empty() {
             return;
         }

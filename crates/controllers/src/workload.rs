@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::resources::{POD, PODS, STATEFUL_SET};
-use coracle_api::{GroupResource, Gvk, Metadata, Object, ObjectKey};
+use coracle_api::{GroupResource, Gvk, LabelSelector, Metadata, Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -20,15 +20,17 @@ use serde_json::{Value, json};
 pub(crate) use self::history::{History, Revision, template_hash};
 pub(crate) use self::hold::Hold;
 pub(crate) use self::rank::first_to_go;
+use crate::manager::ACTIONS_MAX;
 use crate::object::{
     controller_key, controller_reference, delete, finalizers, from_template, number, owner_references, patch,
     selecting, selector_of,
 };
 use crate::pod::PodEntry;
-use crate::{Action, EventRecord, EventType, Failure, Verb};
+use crate::pod_index::members;
+use crate::{Action, EventRecord, EventType, Failure, PodIndex, Verb};
 
 /// How many pods are created or deleted at once. With their Events, they fill the actions that the manager takes of a key.
-const BATCH_MAX: usize = 50;
+pub(crate) const BATCH_MAX: usize = 50;
 /// The bytes of the pods of one batch, going by the size of their owner. The writes of all other clients wait behind a batch.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a workload rests per pod between two reconciles: it bounds the share of time that a large one takes.
@@ -70,39 +72,57 @@ pub(crate) struct Workload<'a> {
 
 impl Workload<'_> {
     /// Its pods, ended and terminating ones too. Adopts matching orphans, and releases pods that no longer match.
-    pub(crate) fn claim(&self, view: &View, actions: &mut Vec<Action>) -> Vec<PodEntry> {
-        self.claim_where(view, |_| true, PodEntry::is_active, actions)
+    pub(crate) fn claim(&self, index: &PodIndex, actions: &mut Vec<Action>) -> Vec<PodEntry> {
+        self.claim_where(index, |_| true, PodEntry::is_active, actions)
+    }
+
+    /// The actions of [`Self::claim`], without a look at the pods that stay.
+    pub(crate) fn claims(&self, index: &PodIndex) -> Vec<Action> {
+        self.transfers(index, &selector_of(self.value), Vec::new(), PodEntry::is_active)
     }
 
     fn claim_where(
         &self,
-        view: &View,
+        index: &PodIndex,
         is_member: impl Fn(&Object) -> bool,
         may_adopt: fn(&PodEntry) -> bool,
         actions: &mut Vec<Action>,
     ) -> Vec<PodEntry> {
         let selector = selector_of(self.value);
-        let own = &self.object.metadata().uid;
-        let mut pods = Vec::new();
-        for object in view.list(&PODS, Some(&self.object.key().namespace)) {
-            let metadata = object.metadata();
-            let controller = metadata.controller();
-            if controller.is_some_and(|reference| Some(&reference.uid) != own.as_ref()) {
-                continue;
-            }
-            let matches = selector.matches(&metadata.labels) && is_member(object);
-            match controller {
-                Some(_) if matches => pods.extend(PodEntry::of(view, object)),
-                Some(_) => actions.push(self.set_owned(object, false)),
-                None if !matches || self.is_going() || metadata.deletion_timestamp.is_some() => {}
-                None => {
-                    if PodEntry::of(view, object).is_some_and(|entry| may_adopt(&entry)) {
-                        actions.push(self.set_owned(object, true));
-                    }
-                }
-            }
-        }
+        let matching = index.controlled_by(self.object).into_iter().filter(|(labels, _)| selector.matches(labels));
+        let (pods, strangers): (Vec<_>, Vec<_>) =
+            members(matching).into_iter().partition(|entry| is_member(&entry.object));
+        actions
+            .extend(self.transfers(index, &selector, strangers, |entry| is_member(&entry.object) && may_adopt(entry)));
         pods
+    }
+
+    /// Releases `pods` and those that no longer match, and adopts matching orphans.
+    fn transfers(
+        &self,
+        index: &PodIndex,
+        selector: &LabelSelector,
+        mut pods: Vec<PodEntry>,
+        may_adopt: impl Fn(&PodEntry) -> bool,
+    ) -> Vec<Action> {
+        pods.extend(members(
+            index.controlled_by(self.object).into_iter().filter(|(labels, _)| !selector.matches(labels)),
+        ));
+        if !self.is_going() {
+            let orphans = index.orphans(&self.object.key().namespace, selector);
+            pods.extend(orphans.into_iter().filter(|entry| !entry.is_going() && may_adopt(entry)));
+        }
+        pods.sort_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
+        // One more than the manager takes makes it ask again.
+        pods.iter()
+            .take(ACTIONS_MAX + 1)
+            .map(|entry| self.set_owned(&entry.object, !self.controls(&entry.object)))
+            .collect()
+    }
+
+    /// Whether it is the pod's controller.
+    pub(crate) fn controls(&self, pod: &Object) -> bool {
+        pod.metadata().controller().is_some_and(|reference| Some(&reference.uid) == self.object.metadata().uid.as_ref())
     }
 
     /// Whether it is being deleted.
@@ -122,10 +142,28 @@ impl Workload<'_> {
 
     /// A pod from the template. The controller draws the name, so that the Event can name the pod.
     pub(crate) fn new_pod(&self, generate_name: &str, rng: &mut Rng) -> (ObjectKey, Value) {
-        let namespace = &self.object.key().namespace;
+        let key = self.draw_key(generate_name, rng);
+        let pod = self.pod_of(&self.value["spec"]["template"], generate_name, &key.name);
+        (key, pod)
+    }
+
+    /// Pods from the template without end, with free names. A large set draws a taken name often, and a refusal restarts its slow start.
+    pub(crate) fn new_pods(&self, view: &View, rng: &mut Rng) -> impl Iterator<Item = (ObjectKey, Value)> {
+        let generate_name = format!("{}-", self.object.key().name);
+        let model = self.pod_of(&self.value["spec"]["template"], &generate_name, "");
+        let mut drawn = BTreeSet::new();
+        std::iter::repeat_with(move || self.draw_key(&generate_name, rng))
+            .filter(move |key| view.object(key).is_none() && drawn.insert(key.name.clone()))
+            .map(move |key| {
+                let mut pod = model.clone();
+                pod["metadata"]["name"] = (*key.name).into();
+                (key, pod)
+            })
+    }
+
+    fn draw_key(&self, generate_name: &str, rng: &mut Rng) -> ObjectKey {
         let prefix: String = generate_name.chars().take(PREFIX_MAX).collect();
-        let name = format!("{prefix}{}", rng.name_suffix(5));
-        (ObjectKey::new(PODS, namespace, &name), self.pod_of(&self.value["spec"]["template"], generate_name, &name))
+        ObjectKey::new(PODS, &self.object.key().namespace, &format!("{prefix}{}", rng.name_suffix(5)))
     }
 
     /// The pod of this name from a template.

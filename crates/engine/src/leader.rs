@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::events::EventRecorder;
+use coracle_api::events::{EventRecorder, EventType};
 use coracle_api::registry::Registry;
 use coracle_api::resources::EVENTS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo};
@@ -40,6 +40,11 @@ const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
 /// How long the leader waits for an answer. A driver ends every request sooner: five runs at most, each with a 30 s proposal. After this
 /// time, the request's task must have died.
 const ANSWER_MAX: Duration = Duration::from_mins(3);
+
+/// How many Normal Events of one reason the controllers record at once, and how far apart after that. The recorder limits only the
+/// Events of each object. client-go also drops Events beyond a queue of 1,000, which a controller drains at 20 requests a second.
+const NOTICES_MAX: u32 = 1000;
+const NOTICE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The source of a flight's actions.
 #[derive(Debug)]
@@ -82,6 +87,8 @@ pub(crate) struct Leader {
     manager: Manager,
     scheduler: Scheduler,
     recorder: EventRecorder,
+    /// For each reason, when its allowance of Normal Events is whole again.
+    notices: BTreeMap<&'static str, Instant>,
     series: SeriesRecorder,
     /// The reporting instance of the scheduler's Events: the scheduler and its member.
     instance: String,
@@ -112,6 +119,7 @@ impl Leader {
             manager,
             scheduler: Scheduler::new(),
             recorder: EventRecorder::default(),
+            notices: BTreeMap::new(),
             series: SeriesRecorder::default(),
             instance: format!("{SCHEDULER}-{}", member.0),
             rng,
@@ -304,7 +312,12 @@ impl Leader {
     }
 
     fn record(&mut self, component: &str, record: &EventRecord, decided: Now, now: Now) {
+        let whole_at = self.notices.entry(record.reason).or_default();
+        if record.event_type == EventType::Normal && *whole_at >= now.mono + NOTICE_INTERVAL * NOTICES_MAX {
+            return;
+        }
         if let Some(write) = self.recorder.record(component, None, record, decided, &mut self.rng) {
+            *whole_at = now.mono.max(*whole_at) + NOTICE_INTERVAL;
             self.write_event(component, write, now);
         }
     }

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::PODS;
 use coracle_api::{LabelSelector, Quantity, Response};
 use coracle_base::Timestamp;
 use serde_json::{Value, json};
@@ -43,20 +42,17 @@ struct Group {
 
 impl<'a> Workload<'a> {
     pub(super) fn of(
-        Context { view, now }: Context<'_>,
+        Context { view, pods, now }: Context<'_>,
         scale: &'a Scale,
         selector: &LabelSelector,
         spec: &Value,
     ) -> Self {
-        let pods = view.list(&PODS, Some(&scale.object.key().namespace)).filter(|pod| {
-            selector.matches(&pod.metadata().labels)
-                && pod.metadata().deletion_timestamp.is_none()
-                && pod.attribute("status.phase") != "Failed"
-        });
+        let pods = pods.selected(&scale.object.key().namespace, selector);
+        let pods = pods.into_iter().filter(|entry| !entry.is_going() && entry.pod.status.phase != "Failed");
         let tolerance =
             |rules: &str| Quantity::of(&spec["behavior"][rules]["tolerance"]).map_or(TOLERANCE, Quantity::as_f64);
         let tolerated = 1.0 - tolerance("scaleDown")..=1.0 + tolerance("scaleUp");
-        Self { scale, pods: pods.filter_map(|pod| value_of(view, pod)).collect(), tolerated, now: now.wall }
+        Self { scale, pods: pods.filter_map(|entry| value_of(view, &entry.object)).collect(), tolerated, now: now.wall }
     }
 
     /// The replicas that a metric asks for, and its `current` for the status.

@@ -27,7 +27,10 @@ impl Case {
     fn round(&mut self, answers: &[Value]) -> i64 {
         let key = key_of("hpa/web");
         for _ in 0..2 {
-            let outcome = self.controller.reconcile(Context { view: &self.world.view(), now: self.world.now }, &key);
+            let view = self.world.view();
+            let outcome = self
+                .controller
+                .reconcile(Context { view: &view, pods: &crate::PodIndex::of(&view), now: self.world.now }, &key);
             for (index, action) in outcome.actions.iter().enumerate() {
                 self.world.act(action).unwrap();
                 if let Action::Get { path, .. } = action {

@@ -1,7 +1,7 @@
 //! Revisions: which set has which template, the annotations that `kubectl rollout history` and `undo` read, and how long old sets stay.
 
+use coracle_api::ObjectKey;
 use coracle_api::resources::{REPLICA_SET, REPLICA_SETS};
-use coracle_api::{ObjectKey, Uid};
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
@@ -193,9 +193,5 @@ fn history_with(set: &ReplicaSet) -> Option<String> {
 
 /// Whether any pod of the old sets may still run. `Recreate` waits for those.
 pub(super) fn runs(context: Context<'_>, set: &ReplicaSet) -> bool {
-    let pods_of = |uid: &Uid| -> bool {
-        let pods = context.view.owned_by(uid).filter(|object| object.key().resource == coracle_api::resources::PODS);
-        pods.filter_map(|object| crate::pod::PodEntry::of(context.view, object)).any(|entry| !entry.pod.is_terminal())
-    };
-    set.object.metadata().uid.as_ref().is_some_and(pods_of)
+    context.pods.controlled_by(&set.object).iter().any(|(_, cohort)| cohort.active + cohort.terminating > 0)
 }

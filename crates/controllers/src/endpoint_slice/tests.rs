@@ -145,3 +145,25 @@ fn endpoints_say_for_whom_they_are_where_the_service_asks_for_it() {
     run(&mut controller(), "service/web", &mut world);
     assert_eq!(hints(&world), [r#"{"forZones":[{"name":"east"}]}"#, "null"]);
 }
+
+#[test]
+fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
+    let pods: Vec<String> = (0..200).map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n}")).collect();
+    let mut world = crate::testing::World::new(&format!("service/web\n{}", pods.join("\n")));
+    let (mut old, key) = (EndpointSliceController::new(Rng::seeded(1)), crate::testing::key_of("service/web"));
+    for line in [
+        "pod/other",
+        "pod/p7 ready=false",
+        "pod/new label=app:web ready=true ip=10.42.1.1",
+        "service/web spec.publishNotReadyAddresses=true",
+        "pod/new phase=Failed",
+        "pod/p150 label=app:db",
+    ] {
+        run(&mut old, "service/web", &mut world);
+        assert!(old.settled.contains_key(&key));
+        world.apply_line(line);
+        let (view, mut new) = (world.view(), EndpointSliceController::new(old.rng.clone()));
+        let context = Context { view: &view, pods: &crate::PodIndex::of(&view), now: world.now };
+        assert_eq!(old.reconcile(context, &key), new.reconcile(context, &key), "{line}");
+    }
+}

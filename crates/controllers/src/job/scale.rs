@@ -85,8 +85,7 @@ pub(super) fn scale(
         return not_before;
     }
     if !is_indexed(spec) {
-        let generate_name = format!("{}-", job.object.key().name);
-        progress.batches.create(job.object, (0..missing).map(|_| job.new_pod(&generate_name, rng)), actions);
+        progress.batches.create(job.object, job.new_pods(context.view, rng).take(missing), actions);
         return None;
     }
     let running = tally.active.iter().chain(terminating.iter().copied()).filter_map(|entry| index_of(spec, entry));

@@ -106,3 +106,27 @@ fn a_node_has_its_labels_by_their_old_names_too() {
     h.settle();
     assert_eq!(label(&h, "node/a", "beta.kubernetes.io/os").as_deref(), Some("linux"));
 }
+
+#[test]
+fn a_leader_that_was_busy_waits_for_one_more_heartbeat() {
+    let mut h = harness("node/a Ready=True\nnode/b Ready=True");
+    h.settle();
+    h.world.now = h.world.now.after(Duration::from_secs(70));
+    h.settle();
+    h.manager.heartbeat("b", h.world.now);
+    h.world.now = h.world.now.after(Duration::from_secs(20));
+    h.settle();
+    assert!(h.world.conditions("node/a").contains("Ready=Unknown"));
+    assert!(h.world.conditions("node/b").contains("Ready=True"));
+}
+
+#[test]
+fn the_count_of_ill_nodes_follows_their_changes() {
+    let (mut h, mut controller) = (harness("node/a Ready=False"), NodeLifecycleController::default());
+    for (line, ill) in [("node/b Ready=True", 1), ("node/b Ready=Unknown", 2), ("node/a Ready=True", 1)] {
+        h.apply(line);
+        assert_eq!(controller.count_ill(&h.world.view()), ill);
+    }
+    h.world.remove("node/b");
+    assert_eq!(controller.count_ill(&h.world.view()), 0);
+}

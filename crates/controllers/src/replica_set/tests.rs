@@ -188,7 +188,56 @@ fn large_pods_are_created_one_at_a_time() {
     ));
     let (view, key, mut controller) = (world.view(), crate::testing::key_of("rs/web"), controller());
     for _ in 0..2 {
-        let outcome = controller.reconcile(Context { view: &view, now: coracle_base::Now::default() }, &key);
+        let outcome = controller.reconcile(
+            Context { view: &view, pods: &crate::PodIndex::of(&view), now: coracle_base::Now::default() },
+            &key,
+        );
         assert_eq!(outcome.actions.iter().filter(|action| action.verb() == crate::Verb::Create).count(), 1);
     }
+}
+
+#[test]
+fn the_status_follows_while_full_batches_are_created() {
+    let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=100000");
+    for _ in 0..10 {
+        let before = h.world.names(&PODS).len();
+        let work = h.manager.next(&h.world.view(), h.world.now, 1).remove(0);
+        let results = work.actions.iter().map(|action| h.world.act(action)).collect();
+        h.observe();
+        h.manager.settled(h.world.now, work.id, results);
+        assert_eq!(h.status("rs/web", "replicas"), before.to_string());
+        h.world.now = h.world.now.after(STATUS_LAG_MAX);
+    }
+}
+
+#[test]
+fn a_name_that_is_taken_is_drawn_again() {
+    let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=1\npod/web-wsj4b");
+    h.settle();
+    assert_eq!(h.world.names(&PODS), ["web-425vg", "web-wsj4b"]);
+    assert!(!h.world.log.contains("create Pod/web-wsj4b"));
+}
+
+fn large_set() -> Harness {
+    let pods: Vec<String> = (0..600).map(|n| format!("pod/web-{n} owner=rs/web ready=true node=n1")).collect();
+    let mut h = Harness::new(vec![Box::new(controller())], &format!("rs/web replicas=600\n{}", pods.join("\n")));
+    h.advance(STATUS_LAG_MAX);
+    h
+}
+
+#[test]
+fn a_new_leader_reads_all_pods_before_it_creates_any() {
+    let h = large_set();
+    assert_eq!(h.status("rs/web", "replicas availableReplicas"), "600 600");
+    assert!(!h.world.log.contains("create"));
+}
+
+#[test]
+fn a_pod_that_turns_unready_after_the_ranking_of_a_large_set_still_goes_first() {
+    let mut h = large_set();
+    for lines in ["rs/web replicas=599", "rs/web replicas=598", "pod/web-500 ready=false\nrs/web replicas=597"] {
+        h.change(lines);
+        h.advance(STATUS_LAG_MAX);
+    }
+    assert_eq!(h.status("rs/web", "replicas readyReplicas"), "597 597");
 }

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Object;
-use coracle_api::resources::PODS;
 use coracle_base::Timestamp;
 
 use crate::Context;
@@ -59,22 +58,19 @@ fn age_bucket(since: Option<Timestamp>, now: Timestamp) -> u32 {
 }
 
 /// How many pods of the set and of its siblings (other sets of the same owner) run on each node.
-fn neighbours(context: Context<'_>, set: &Object) -> BTreeMap<String, usize> {
-    let view = context.view;
-    let siblings: Vec<_> = match set.metadata().controller() {
-        Some(owner) => view
+fn neighbours<'a>(context: Context<'a>, set: &Object) -> BTreeMap<&'a str, usize> {
+    let cohorts = match set.metadata().controller() {
+        Some(owner) => context
+            .view
             .owned_by(&owner.uid)
             .filter(|object| object.key().resource == set.key().resource)
-            .filter_map(|object| object.metadata().uid.clone())
-            .collect(),
-        None => set.metadata().uid.iter().cloned().collect(),
+            .flat_map(|sibling| context.pods.controlled_by(sibling))
+            .collect::<Vec<_>>(),
+        None => context.pods.controlled_by(set),
     };
     let mut nodes = BTreeMap::new();
-    for uid in &siblings {
-        let pods = view.owned_by(uid).filter(|object| object.key().resource == PODS);
-        for entry in pods.filter_map(|object| PodEntry::of(view, object)).filter(PodEntry::is_active) {
-            *nodes.entry(entry.pod.spec.node_name.clone()).or_insert(0) += 1;
-        }
+    for entry in cohorts.into_iter().flat_map(|(_, cohort)| cohort.pods()).filter(|entry| entry.is_active()) {
+        *nodes.entry(entry.pod.spec.node_name.as_str()).or_insert(0) += 1;
     }
     nodes
 }

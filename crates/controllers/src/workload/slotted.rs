@@ -77,7 +77,7 @@ impl Slotted {
         key: &ObjectKey,
         decide: impl FnOnce(&Round<'_>, &mut Batches, &mut Vec<Action>) -> Value,
     ) -> Outcome {
-        let Context { view, now } = context;
+        let Context { view, pods, now } = context;
         let Some((object, value)) = read(view, key).filter(|(set, _)| set.metadata().deletion_timestamp.is_none())
         else {
             self.forget(key);
@@ -90,7 +90,7 @@ impl Slotted {
         let set = Workload { object: &object, value: &value, gvk: kind.gvk.clone(), finalizer: None };
         let mut actions = Vec::new();
         // An ended orphan still holds the name of its slot, so the set adopts it in order to replace it.
-        let pods = set.claim_where(view, |pod| (kind.is_member)(&object, pod), |_| true, &mut actions);
+        let pods = set.claim_where(pods, |pod| (kind.is_member)(&object, pod), |_| true, &mut actions);
         if !actions.is_empty() {
             return actions.into();
         }

@@ -59,3 +59,20 @@ fn a_request_that_is_never_answered_fails_its_key_and_is_made_again() {
     leader.answered(first[0], &Response::json(200, b"{}".as_slice()), now);
     assert!(patches(leader.run(&view, now)).is_empty());
 }
+
+#[test]
+fn a_flood_of_normal_events_about_many_objects_is_thinned_and_other_events_pass() {
+    let start = Now::default();
+    let (mut leader, _) = leader_of_one_config_map(start);
+    let mut written = |event_type, reason: &'static str, now: Now| {
+        leader.out.clear();
+        for n in 0..NOTICES_MAX + 10 {
+            let key = ObjectKey::new(CONFIG_MAPS, "default", &n.to_string());
+            leader.record("patcher", &EventRecord::new(&key, None, event_type, reason, "text"), now, now);
+        }
+        leader.out.len() as u32
+    };
+    assert_eq!(written(EventType::Normal, "Patched", start), NOTICES_MAX);
+    assert_eq!(written(EventType::Warning, "Failed", start), NOTICES_MAX + 10);
+    assert_eq!(written(EventType::Normal, "Patched", start.after(NOTICE_INTERVAL * 3)), 3);
+}

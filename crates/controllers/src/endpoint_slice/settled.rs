@@ -1,0 +1,72 @@
+//! The full slices of a Service that were right at the last look. They stay right until they, their pods or the Service change.
+//!
+//! A plan leaves them and their pods out, so it builds endpoints only for the slices that may change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_api::resources::PODS;
+use coracle_api::{Object, ObjectKey, Revision};
+use coracle_store::View;
+
+use super::SLICE_MAX;
+use crate::object::{list, text, value_of};
+use crate::pod::PodEntry;
+
+/// One state of a pod.
+type Version = (Revision, Arc<str>);
+
+/// The settled slices of one Service.
+#[derive(Debug, Default)]
+pub(super) struct Settled {
+    service: Revision,
+    slices: BTreeMap<ObjectKey, (Revision, Vec<Version>)>,
+}
+
+impl Settled {
+    /// Forgets the slices that a change affects, and takes the pods of the others out of `pods`.
+    pub(super) fn subtract(&mut self, view: &View, service: &Object, pods: &mut Vec<PodEntry>) {
+        if std::mem::replace(&mut self.service, service.revision()) != service.revision() {
+            self.slices.clear();
+        }
+        if self.is_empty() {
+            return;
+        }
+        let mut open: BTreeMap<Version, PodEntry> =
+            pods.drain(..).map(|entry| (version(&entry.object), entry)).collect();
+        self.slices.retain(|key, (revision, versions)| {
+            view.object(key).is_some_and(|slice| slice.revision() == *revision)
+                && versions.iter().all(|one| open.contains_key(one))
+        });
+        for one in self.slices.values().flat_map(|(_, versions)| versions) {
+            open.remove(one);
+        }
+        pods.extend(open.into_values());
+        pods.sort_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
+    }
+
+    /// Remembers a slice that a plan left alone, if it is full.
+    pub(super) fn note(&mut self, view: &View, slice: &Arc<Object>) {
+        let Some(value) = value_of(view, slice).filter(|value| list(&value["endpoints"]).len() >= SLICE_MAX) else {
+            return;
+        };
+        let versions = list(&value["endpoints"]).iter().filter_map(|endpoint| {
+            let key = ObjectKey::new(PODS, &slice.key().namespace, text(&endpoint["targetRef"]["name"]));
+            let pod = view.object(&key)?;
+            Some(version(pod))
+        });
+        self.slices.insert(slice.key().clone(), (slice.revision(), versions.collect()));
+    }
+
+    pub(super) fn contains(&self, slice: &ObjectKey) -> bool {
+        self.slices.contains_key(slice)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slices.is_empty()
+    }
+}
+
+fn version(pod: &Object) -> Version {
+    (pod.revision(), Arc::clone(&pod.key().name))
+}

@@ -1,0 +1,233 @@
+//! The leader's index of pods: each decoded once for all controllers, and counted as it changes.
+//!
+//! Pods with the same controller and labels form a cohort. A selector is matched once for a cohort, and a status reads its counts.
+//! The index has one entry for each stored pod. A new leader builds it in slices, and so does one that missed changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::PODS;
+use coracle_api::{LabelSelector, Object, ObjectKey, Uid};
+use coracle_base::Timestamp;
+use coracle_store::{Change, Sweep, View};
+
+use crate::cursor::Cursor;
+use crate::pod::{Pod, PodEntry};
+
+type Labels = BTreeMap<String, String>;
+
+/// All pods of a view, by controller and labels.
+#[derive(Debug, Default)]
+pub struct PodIndex {
+    cursor: Cursor,
+    /// The pods that a rebuild has yet to read.
+    unread: Sweep,
+    namespaces: BTreeMap<Arc<str>, Namespace>,
+}
+
+#[derive(Debug, Default)]
+struct Namespace {
+    pods: BTreeMap<Arc<str>, PodEntry>,
+    /// By the controller's uid. No map here is empty.
+    cohorts: BTreeMap<Option<Uid>, BTreeMap<Labels, Cohort>>,
+}
+
+/// The pods of one namespace with the same controller and labels.
+#[derive(Debug, Default)]
+pub(crate) struct Cohort {
+    pods: BTreeMap<Arc<str>, PodEntry>,
+    /// Pods that have not ended and are not being deleted.
+    pub(crate) active: usize,
+    /// Pods that have not ended and are being deleted.
+    pub(crate) terminating: usize,
+    /// Active pods that are ready.
+    pub(crate) ready: usize,
+    /// The same pods, counted by the time at which they became ready.
+    ready_since: BTreeMap<Option<Timestamp>, usize>,
+    failed: BTreeSet<Arc<str>>,
+}
+
+impl PodIndex {
+    /// The complete index of a view.
+    pub fn of(view: &View) -> Self {
+        let mut index = Self::default();
+        index.follow(view);
+        index.load(view, view.count(&PODS, None) + 1);
+        index
+    }
+
+    /// Takes in the changes up to a view, or begins a rebuild.
+    pub(crate) fn follow(&mut self, view: &View) {
+        let Some(changes) = self.cursor.advance(view, &PODS) else {
+            self.namespaces.clear();
+            self.unread = Sweep::of(std::iter::once(PODS));
+            return;
+        };
+        for changed in changes.iter().filter_map(Change::object) {
+            match view.object(changed.key()) {
+                Some(pod) => self.put(pod),
+                None => self.remove(changed.key()),
+            }
+        }
+    }
+
+    /// Continues a rebuild with at most `room` pods of the view that it last followed.
+    pub(crate) fn load(&mut self, view: &View, mut room: usize) {
+        while room > 0 && !self.is_complete() {
+            let slice = self.unread.next(view, room);
+            room -= slice.len();
+            for pod in slice {
+                self.put(pod);
+            }
+        }
+    }
+
+    /// Whether no rebuild is under way.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.unread.is_over()
+    }
+
+    /// The pod of a key.
+    pub(crate) fn pod(&self, key: &ObjectKey) -> Option<&PodEntry> {
+        self.namespaces.get(&key.namespace)?.pods.get(&key.name)
+    }
+
+    /// The cohorts that an object controls.
+    pub(crate) fn controlled_by(&self, owner: &Object) -> Vec<(&Labels, &Cohort)> {
+        let (namespace, uid) = (self.namespaces.get(&owner.key().namespace), &owner.metadata().uid);
+        namespace.and_then(|one| one.cohorts.get(uid)).filter(|_| uid.is_some()).into_iter().flatten().collect()
+    }
+
+    /// The pods without a controller that a selector matches, in name order.
+    pub(crate) fn orphans(&self, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
+        let cohorts = self.namespaces.get(namespace).and_then(|one| one.cohorts.get(&None::<Uid>));
+        members(cohorts.into_iter().flatten().filter(|(labels, _)| selector.matches(labels)))
+    }
+
+    /// The pods that a selector matches, in name order.
+    pub(crate) fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
+        let Some(namespace) = self.namespaces.get(namespace) else { return Vec::new() };
+        members(namespace.cohorts.values().flatten().filter(|(labels, _)| selector.matches(labels)))
+    }
+
+    fn put(&mut self, object: &Arc<Object>) {
+        let key = object.key();
+        if self.pod(key).is_some_and(|known| Arc::ptr_eq(&known.object, object)) {
+            return;
+        }
+        let entry = match object.decode::<Pod>() {
+            Ok(pod) => PodEntry { object: Arc::clone(object), pod: Arc::new(pod) },
+            Err(error) => {
+                tracing::error!(source = %error.source, "{error}");
+                return self.remove(key);
+            }
+        };
+        let namespace = self.namespaces.entry(Arc::clone(&key.namespace)).or_default();
+        if let Some(old) = namespace.pods.insert(Arc::clone(&key.name), entry.clone()) {
+            namespace.leave(&old);
+        }
+        let (cohorts, labels) =
+            (namespace.cohorts.entry(controller_of(object)).or_default(), &object.metadata().labels);
+        match cohorts.get_mut(labels) {
+            Some(cohort) => cohort.add(entry),
+            None => cohorts.entry(Labels::clone(labels)).or_default().add(entry),
+        }
+    }
+
+    fn remove(&mut self, key: &ObjectKey) {
+        let Some(namespace) = self.namespaces.get_mut(&key.namespace) else { return };
+        if let Some(old) = namespace.pods.remove(&key.name) {
+            namespace.leave(&old);
+        }
+        if namespace.pods.is_empty() {
+            self.namespaces.remove(&key.namespace);
+        }
+    }
+}
+
+/// The pods of some cohorts, in name order.
+pub(crate) fn members<'a>(cohorts: impl IntoIterator<Item = (&'a Labels, &'a Cohort)>) -> Vec<PodEntry> {
+    let mut pods: Vec<_> = cohorts.into_iter().flat_map(|(_, cohort)| &cohort.pods).collect();
+    pods.sort_by_key(|(name, _)| *name);
+    pods.into_iter().map(|(_, entry)| entry.clone()).collect()
+}
+
+fn controller_of(pod: &Object) -> Option<Uid> {
+    pod.metadata().controller().map(|reference| reference.uid.clone())
+}
+
+impl Namespace {
+    /// Takes a pod out of its cohort.
+    fn leave(&mut self, entry: &PodEntry) {
+        let controller = controller_of(&entry.object);
+        let labels: &Labels = &entry.object.metadata().labels;
+        let Some(cohorts) = self.cohorts.get_mut(&controller) else { return };
+        let Some(cohort) = cohorts.get_mut(labels) else { return };
+        cohort.pods.remove(&entry.object.key().name);
+        cohort.failed.remove(&entry.object.key().name);
+        cohort.tally(entry, |count| *count -= 1);
+        if cohort.pods.is_empty() {
+            cohorts.remove(labels);
+        }
+        if cohorts.is_empty() {
+            self.cohorts.remove(&controller);
+        }
+    }
+}
+
+impl Cohort {
+    /// Its pods, ended and terminating ones too.
+    pub(crate) fn pods(&self) -> impl ExactSizeIterator<Item = &PodEntry> {
+        self.pods.values()
+    }
+
+    /// Its pods in the phase `Failed`.
+    pub(crate) fn failed(&self) -> impl Iterator<Item = &PodEntry> {
+        self.failed.iter().filter_map(|name| self.pods.get(name))
+    }
+
+    /// How many active pods have been ready for `min_ready`, and the time until the next one has.
+    pub(crate) fn available(&self, min_ready: Duration, now: Timestamp) -> (usize, Option<Duration>) {
+        let undated = self.ready_since.get(&None::<Timestamp>).filter(|_| !min_ready.is_zero());
+        let (mut available, mut next) = (self.ready - undated.copied().unwrap_or(0), None);
+        for (since, count) in self.ready_since.iter().rev() {
+            let Some(at) = since.map(|since| since + min_ready).filter(|at| *at > now) else { break };
+            available -= count;
+            next = Some(at.saturating_since(now));
+        }
+        (available, next)
+    }
+
+    fn add(&mut self, entry: PodEntry) {
+        let name = Arc::clone(&entry.object.key().name);
+        if entry.pod.status.phase == "Failed" {
+            self.failed.insert(Arc::clone(&name));
+        }
+        self.tally(&entry, |count| *count += 1);
+        self.pods.insert(name, entry);
+    }
+
+    /// Applies `step` to each count that includes the pod.
+    fn tally(&mut self, entry: &PodEntry, step: fn(&mut usize)) {
+        if entry.pod.is_terminal() {
+            return;
+        }
+        if entry.is_going() {
+            return step(&mut self.terminating);
+        }
+        step(&mut self.active);
+        if entry.pod.is_ready() {
+            step(&mut self.ready);
+            let since = entry.pod.ready_since();
+            let count = self.ready_since.entry(since).or_default();
+            step(count);
+            if *count == 0 {
+                self.ready_since.remove(&since);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,58 @@
+//! The next pods that a shrinking set deletes. A large set ranks its pods once for many batches.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use coracle_api::ObjectKey;
+use coracle_base::Instant;
+
+use super::status::Counts;
+use crate::Context;
+use crate::pod::PodEntry;
+use crate::pod_index::members;
+use crate::workload::{BATCH_MAX, Workload, first_to_go, min_ready};
+
+/// A ranking covers one in this many pods, so a deletion costs the same in a set of any size.
+const RANKED_ONE_IN: usize = 10;
+/// How long a ranking holds: deletion costs and neighbours change.
+const RANKING_LIFE: Duration = Duration::from_secs(10);
+
+/// The unused rest of a set's last ranking.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    next: VecDeque<ObjectKey>,
+    until: Instant,
+}
+
+impl Ranking {
+    /// The next batch of the `surplus` pods.
+    pub(super) fn take(
+        &mut self,
+        context: Context<'_>,
+        set: &Workload<'_>,
+        counts: &Counts,
+        surplus: usize,
+    ) -> Vec<PodEntry> {
+        let (size, min_ready, now) = (surplus.min(BATCH_MAX), min_ready(set.value), context.now);
+        if now.mono < self.until && self.next.len() >= size {
+            let pods = self.next.drain(..size).filter_map(|key| context.pods.pod(&key));
+            let batch: Vec<PodEntry> =
+                pods.filter(|entry| entry.is_active() && set.controls(&entry.object)).cloned().collect();
+            // A rolling update relies on unavailable pods going first.
+            let unavailable =
+                batch.iter().filter(|entry| entry.pod.available_at(min_ready).is_none_or(|at| at > now.wall));
+            if !batch.is_empty() && unavailable.count() == batch.len().min(counts.active - counts.available) {
+                return batch;
+            }
+        }
+        let mut active = members(context.pods.controlled_by(set.object));
+        active.retain(PodEntry::is_active);
+        let share = active.len() / RANKED_ONE_IN;
+        let mut ranked =
+            first_to_go(context, set.object, min_ready, &active, if share > BATCH_MAX { share } else { size });
+        self.next = ranked.iter().skip(size).map(|entry| entry.object.key().clone()).collect();
+        self.until = now.mono + RANKING_LIFE;
+        ranked.truncate(size);
+        ranked
+    }
+}
