@@ -36,13 +36,15 @@ const NAMES: Fields = Fields::Only(&[(
 pub struct NodeFeed {
     position: Option<Revision>,
     nodes: BTreeMap<String, Interests>,
+    /// The nodes whose pods reference an object, so that a change visits no other node.
+    readers: BTreeSet<(ObjectKey, String)>,
 }
 
 /// The objects that one node's pods reference, with reference counts.
 #[derive(Debug, Default)]
 struct Interests {
     counts: BTreeMap<ObjectKey, usize>,
-    by_pod: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
+    by_pod: BTreeMap<ObjectKey, Box<[ObjectKey]>>,
 }
 
 /// Watch events, each with the name of its node.
@@ -54,6 +56,7 @@ impl NodeFeed {
     /// The feed must be polled up to `view` before: otherwise the node would hear of some changes twice.
     pub fn add(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
         self.position.get_or_insert(view.revision());
+        self.remove(node);
         self.nodes.insert(node.to_owned(), Interests::default());
         let mut news = NodeNews::new();
         let own = ObjectKey::new(NODES, "", node);
@@ -75,7 +78,9 @@ impl NodeFeed {
 
     /// Forgets a node.
     pub fn remove(&mut self, node: &str) {
-        self.nodes.remove(node);
+        for key in self.nodes.remove(node).unwrap_or_default().counts.into_keys() {
+            self.readers.remove(&(key, node.to_owned()));
+        }
     }
 
     /// The changes since the last call, in revision order within a resource. Referenced objects come before their pod.
@@ -116,21 +121,22 @@ impl NodeFeed {
             return self.pod_changed(view, change, news);
         }
         let (Some(event), Some(key)) = (event(change), key(change)) else { return };
-        for (node, interests) in &self.nodes {
-            let interested = match resource {
-                resource if *resource == NODES => *node == *key.name,
-                resource if [SERVICES, RUNTIME_CLASSES].contains(resource) => true,
-                resource if *resource == PERSISTENT_VOLUMES => {
-                    let mut claims =
-                        change.old.iter().chain(&change.new).filter_map(|volume| storage::claim_of(volume));
-                    claims.any(|claim| interests.counts.contains_key(&claim))
-                }
-                _ => interests.counts.contains_key(key),
-            };
-            if interested {
-                news.push((node.clone(), event.clone()));
-            }
-        }
+        let nodes: BTreeSet<&String> = if *resource == NODES {
+            self.nodes.get_key_value(&*key.name).map(|(node, _)| node).into_iter().collect()
+        } else if [SERVICES, RUNTIME_CLASSES].contains(resource) {
+            self.nodes.keys().collect()
+        } else if *resource == PERSISTENT_VOLUMES {
+            let claims = change.old.iter().chain(&change.new).filter_map(|volume| storage::claim_of(volume));
+            claims.flat_map(|claim| self.readers_of(claim)).collect()
+        } else {
+            self.readers_of(key.clone()).collect()
+        };
+        news.extend(nodes.into_iter().map(|node| (node.clone(), event.clone())));
+    }
+
+    fn readers_of(&self, key: ObjectKey) -> impl Iterator<Item = &String> {
+        let from = self.readers.range((key.clone(), String::new())..);
+        from.take_while(move |(read, _)| *read == key).map(|(_, node)| node)
     }
 
     fn pod_changed(&mut self, view: &View, change: &Change, news: &mut NodeNews) {
@@ -140,6 +146,7 @@ impl NodeFeed {
         let (before, after) = (node_of(&change.old), node_of(&change.new));
         if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&after), &change.new) {
             for key in interests.add(pod) {
+                self.readers.insert((key.clone(), after.clone()));
                 for object in with_volumes(view, &key) {
                     news.push((after.clone(), WatchEvent::Added(Arc::clone(object))));
                 }
@@ -148,6 +155,9 @@ impl NodeFeed {
             news.push((after, event(Arc::clone(pod))));
         } else if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&before), &change.old) {
             let unused = interests.remove(pod.key());
+            for key in &unused {
+                self.readers.remove(&(key.clone(), before.clone()));
+            }
             let last = pod.as_ref().clone().at(change.revision);
             news.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
             // The node hears no more of these claims, and a later pod must not mount from a stale copy.
@@ -176,7 +186,7 @@ impl Interests {
             }
             *count += 1;
         }
-        self.by_pod.insert(pod.key().clone(), named);
+        self.by_pod.insert(pod.key().clone(), named.into_iter().collect());
         new
     }
 

@@ -49,7 +49,7 @@ impl Ledger {
     /// Notes a pod that takes up room. Only [`Self::resize`] changes its amounts.
     pub(crate) fn add(&mut self, pod: &PodView) {
         if !self.pods.contains_key(&pod.uid) {
-            let own = requests(&pod.value["spec"]);
+            let own = requests(&pod.value()["spec"]);
             combine(&mut self.used, own.clone(), i64::saturating_add);
             self.pods.insert(pod.uid.clone(), own);
             for port in host_ports(pod) {
@@ -76,7 +76,7 @@ impl Ledger {
 
     /// Gives a pod the room of its new size. The error is the reason and the message of `PodResizePending`.
     pub(crate) fn resize(&mut self, wanted: &PodView, config: &NodeConfig) -> Result<(), Rejection> {
-        let requests = requests(&wanted.value["spec"]);
+        let requests = requests(&wanted.value()["spec"]);
         for resource in pod::RESIZABLE {
             let of = |amounts: &Amounts| amounts.get(resource).copied().unwrap_or_default();
             let (requested, held) = (of(&requests), self.pods.get(&wanted.uid).map_or(0, of));
@@ -99,7 +99,7 @@ pub(crate) fn check(
     config: &NodeConfig,
     labels: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
-    let spec = &pod.value["spec"];
+    let spec = &pod.value()["spec"];
     let (used, pods) = (&others.used, others.pods.len() as i64);
     let limit = i64::from(config.capacity.pods);
     if pods >= limit {

@@ -181,7 +181,7 @@ impl NodeAgent {
         } else if *resource == NODES {
             self.node.watch(&object, deleted, &mut context);
         } else if Objects::keeps(resource) {
-            self.pods.object_changed(&object);
+            self.pods.object_changed(&object, !deleted && context.shared.objects.has(&object));
             if deleted {
                 context.shared.objects.remove(object.key());
             } else {
@@ -207,14 +207,19 @@ impl NodeAgent {
         out.push(Output::Heartbeat(Heartbeat { usage: self.usage.clone() }));
         if self.pods.has_running_container() {
             out.push(Output::Runtime(RuntimeCommand::Stats));
-            let measured = self.pods.limiting_storage().cloned().map(RuntimeCommand::MeasureStorage);
-            out.extend(measured.map(Output::Runtime));
+            if !self.shared.config.steady_containers {
+                let measured = self.pods.limiting_storage().cloned().map(RuntimeCommand::MeasureStorage);
+                out.extend(measured.map(Output::Runtime));
+            }
         } else {
             self.usage.clear();
         }
     }
 
     fn something_happened(&mut self, now: Now) {
+        if !self.shared.config.checkpoints {
+            return;
+        }
         let earliest = self.last_checkpoint.as_ref().map_or(now.mono, |(last, checkpoint)| {
             *last + CHECKPOINT_INTERVAL.max(CHECKPOINT_INTERVAL_A_POD * checkpoint.pods.len() as u32)
         });

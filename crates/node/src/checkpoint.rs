@@ -6,13 +6,13 @@ use std::cmp::Ordering;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_api::{GroupResource, Uid};
+use coracle_api::{GroupResource, Object, Uid};
 use coracle_base::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::runtime::{ExistingContainer, RuntimeKind};
-use crate::{Termination, TokenCheckpoint};
+use crate::{Termination, TokenCheckpoint, pod_spec};
 
 /// An object as the agent last saw it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -90,7 +90,8 @@ pub struct PodCheckpoint {
     /// The pod's uid.
     pub uid: Uid,
     /// The pod as last seen.
-    pub pod: Arc<Value>,
+    #[serde(serialize_with = "write_pod", deserialize_with = "read_pod")]
+    pub pod: Arc<Object>,
     /// Its address.
     pub address: Option<IpAddr>,
     /// The runtime of the pod's sandbox, once chosen.
@@ -103,6 +104,14 @@ pub struct PodCheckpoint {
     pub tokens: Vec<TokenCheckpoint>,
     /// Its containers, init containers first.
     pub containers: Vec<ContainerCheckpoint>,
+}
+
+fn write_pod<S: Serializer>(pod: &Arc<Object>, serializer: S) -> Result<S::Ok, S::Error> {
+    pod_spec::value_of(pod).serialize(serializer)
+}
+
+fn read_pod<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Object>, D::Error> {
+    pod_spec::object_of(Value::deserialize(deserializer)?).ok_or_else(|| serde::de::Error::custom("a pod has no uid"))
 }
 
 /// Everything.

@@ -109,6 +109,10 @@ pub struct NodeConfig {
     pub service_account_tokens: bool,
     /// Whether every bound claim counts as mounted, for a node whose containers open no file.
     pub pretends_volumes: bool,
+    /// Whether a passed probe holds until its container exits, and no pod uses the disk. The agent then repeats neither check.
+    pub steady_containers: bool,
+    /// Whether the agent gives checkpoints.
+    pub checkpoints: bool,
     /// The longest wait of a crash loop (`crashLoopBackOff.maxContainerRestartPeriod`), 1 s to 300 s.
     pub crash_loop_max: Duration,
 }
@@ -140,6 +144,8 @@ impl NodeConfig {
             cluster_domain: "cluster.local".into(),
             service_account_tokens: false,
             pretends_volumes: false,
+            steady_containers: false,
+            checkpoints: true,
             crash_loop_max: Duration::from_mins(5),
         }
     }

@@ -6,8 +6,10 @@ mod image;
 mod lifecycle;
 mod resize;
 mod restore;
+mod spec;
 
 pub(crate) use restore::{from_status, runtime_of_container};
+pub(crate) use spec::Spec;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -116,7 +118,7 @@ struct PostStart {
 #[derive(Debug)]
 pub(crate) struct Container {
     pub(crate) role: Role,
-    pub(crate) spec: ContainerSpecView,
+    pub(crate) spec: Spec,
     pub(crate) step: Step,
     /// `state.waiting`, where there is something to say beside that it is being created.
     pub(crate) waiting: Option<(&'static str, String)>,
@@ -178,7 +180,7 @@ impl Container {
         };
         Self {
             role,
-            spec: spec.clone(),
+            spec: Spec::new(spec.clone()),
             step: Step::Idle,
             waiting: None,
             instance: None,
@@ -359,7 +361,7 @@ impl Container {
         let own = spec_value(pod, self.role, self.name());
         let runtime = self.runtime.and_then(|runtime| shared.config.runtimes.get(&runtime));
         let features = runtime.map(|runtime| &runtime.features).ok_or("the container has no runtime yet")?;
-        feature::check(&pod.value["spec"], list_of(self.role), self.name(), features)?;
+        feature::check(&pod.value()["spec"], list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => Security::default(),
@@ -666,7 +668,7 @@ const fn list_of(role: Role) -> &'static str {
 
 /// A container as its pod's JSON has it: fields that are newer than the types are there too.
 fn spec_value<'a>(pod: &'a PodView, role: Role, name: &str) -> &'a Value {
-    let containers = pod.value["spec"][list_of(role)].as_array().map(Vec::as_slice).unwrap_or_default();
+    let containers = pod.value()["spec"][list_of(role)].as_array().map(Vec::as_slice).unwrap_or_default();
     containers.iter().find(|container| container["name"] == *name).unwrap_or(&Value::Null)
 }
 

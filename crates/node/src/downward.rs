@@ -21,7 +21,7 @@ pub(crate) struct Downward<'a> {
 impl Downward<'_> {
     /// The value of a `fieldRef`.
     pub(crate) fn field(&self, path: &str) -> Result<String, String> {
-        let meta = &self.pod.value["metadata"];
+        let meta = &self.pod.value()["metadata"];
         if let Some((map, key)) = subscript(path) {
             return match map {
                 "metadata.labels" => Ok(meta["labels"][key].as_str().unwrap_or_default().into()),
@@ -35,7 +35,7 @@ impl Downward<'_> {
             "metadata.uid" => Ok(self.pod.uid.to_string()),
             "metadata.labels" => Ok(map_lines(&meta["labels"])),
             "metadata.annotations" => Ok(map_lines(&meta["annotations"])),
-            "spec.nodeName" => Ok(self.pod.spec.node_name.clone().unwrap_or_default()),
+            "spec.nodeName" => Ok(self.pod.spec().node_name.clone().unwrap_or_default()),
             "spec.serviceAccountName" => Ok(self.pod.service_account().into()),
             "status.hostIP" | "status.hostIPs" => Ok(self.config.address.to_string()),
             "status.podIP" | "status.podIPs" => Ok(self.address.map(|address| address.to_string()).unwrap_or_default()),
@@ -68,7 +68,7 @@ impl Downward<'_> {
             ("limits", "memory") => Quantity::from_units(capacity.memory as i64),
             _ => Quantity::ZERO,
         };
-        let of_pod = coracle_api::pod::quantity(&self.pod.value["spec"]["resources"][list][resource]);
+        let of_pod = coracle_api::pod::quantity(&self.pod.value()["spec"]["resources"][list][resource]);
         let value = amount(container, list, resource).or(of_pod.filter(|_| list == "limits")).unwrap_or(fallback);
         let (value, divisor) =
             if resource == "cpu" { (value.millis(), divisor.millis()) } else { (value.units(), divisor.units()) };

@@ -28,7 +28,7 @@ impl Environment {
     /// Resolves a container's environment. The error is the message of `CreateContainerConfigError`.
     pub(crate) fn resolve(container: &Container, objects: &Objects, downward: Downward<'_>) -> Result<Self, String> {
         let namespace = downward.pod.namespace();
-        let links = downward.pod.spec.enable_service_links.unwrap_or(true);
+        let links = downward.pod.spec().enable_service_links.unwrap_or(true);
         let budget = Budget::of_container(downward.pod.containers().count());
         let services = service_variables(objects, links.then_some(namespace), &budget)?;
         let mut environment = Self { pairs: Vec::new(), places: BTreeMap::new(), budget };

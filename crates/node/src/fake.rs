@@ -106,9 +106,10 @@ pub struct FakeRuntime {
 #[derive(Clone, Debug)]
 struct Container {
     image: String,
+    /// Its variables, until it starts.
     env: Vec<(String, String)>,
     /// The behaviour when its image has no script.
-    pretends: Script,
+    pretends: Box<Script>,
     /// Its load, the start of that load, and its usage until then.
     load: Option<(Load, Now)>,
     used_nanos: u64,
@@ -118,7 +119,7 @@ struct Container {
 
 impl Container {
     fn new(spec: &ContainerSpec, now: Now) -> Result<Self, String> {
-        let (pretends, load) = (pretence::script(spec)?, pretence::load(&spec.pod.annotations)?);
+        let (pretends, load) = (Box::new(pretence::script(spec)?), pretence::load(&spec.pod.annotations)?);
         let (image, env) = (spec.image.clone(), spec.env.clone());
         let load = load.map(|load| (load, now));
         Ok(Self { image, env, pretends, load, used_nanos: 0, started: None, exit: None })
@@ -173,9 +174,8 @@ impl FakeRuntime {
     /// Reads a changed pod's usage annotations, and ignores invalid ones.
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
         // Most pods say nothing, and need not be read for that.
-        let mark = pretence::USAGE.as_bytes();
         let Some(uid) = &pod.metadata().uid else { return };
-        if !self.has_load(uid) && !pod.body().windows(mark.len()).any(|window| window == mark) {
+        if !self.has_load(uid) && !std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(pretence::USAGE)) {
             return;
         }
         let value = pod.fields(ANNOTATIONS);
@@ -280,7 +280,7 @@ impl FakeRuntime {
     }
 
     fn script_of(&self, container: &Container) -> Script {
-        self.scripts.get(&container.image).unwrap_or(&container.pretends).clone()
+        self.scripts.get(&container.image).unwrap_or(container.pretends.as_ref()).clone()
     }
 
     fn create(&mut self, spec: &ContainerSpec, now: Now) -> Result<(), ContainerError> {
@@ -329,6 +329,7 @@ impl FakeRuntime {
         }
         if let Some(container) = self.containers.get_mut(id) {
             container.started = Some(now);
+            container.env = Vec::new();
             container.load = container.load.map(|(load, _)| (load, now));
         }
         let mut events = vec![started(Ok(()))];

@@ -8,10 +8,13 @@ use bytes::Bytes;
 use coracle_api::resources::{
     CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, SECRETS, SERVICES,
 };
-use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Revision};
+use coracle_api::{Attributes, Fields, GroupResource, Object, ObjectKey, Revision};
 use serde_json::Value;
 
 use crate::ObjectCheckpoint;
+
+/// The fields of a Service that become variables of containers.
+const LINKED: Fields = Fields::Only(&[("spec", Fields::Only(&[("clusterIP", Fields::All), ("ports", Fields::All)]))]);
 
 /// The objects that pods read, by key. It holds only watched objects, so the API server bounds it.
 #[derive(Debug, Default)]
@@ -42,6 +45,11 @@ impl Objects {
         if known.is_none_or(|known| known.object.revision() <= object.revision()) {
             self.by_key.insert(object.key().clone(), Known { object, data: OnceLock::new() });
         }
+    }
+
+    /// Whether it has exactly this state of an object.
+    pub(crate) fn has(&self, object: &Arc<Object>) -> bool {
+        self.by_key.get(object.key()).is_some_and(|known| known.object == *object)
     }
 
     pub(crate) fn remove(&mut self, key: &ObjectKey) {
@@ -85,9 +93,9 @@ impl Objects {
         self.by_key.get(key).map(|known| known.object.value(None))
     }
 
-    /// One Service.
+    /// The address and ports of one Service.
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Option<Value> {
-        self.value(&ObjectKey::new(SERVICES, namespace, name))
+        self.by_key.get(&ObjectKey::new(SERVICES, namespace, name)).map(|service| service.object.fields(LINKED))
     }
 
     /// The Services of a namespace with their names, in name order.
@@ -95,7 +103,7 @@ impl Objects {
         self.by_key
             .range(ObjectKey::new(SERVICES, namespace, "")..)
             .take_while(move |(key, _)| key.resource == SERVICES && &*key.namespace == namespace)
-            .map(|(key, service)| (&*key.name, service.object.value(None)))
+            .map(|(key, service)| (&*key.name, service.object.fields(LINKED)))
     }
 
     /// The objects that pods read, for the checkpoint: `wanted` says of which key.
@@ -120,9 +128,11 @@ impl Objects {
         self.insert(Arc::new(object));
     }
 
-    /// Drops the objects that are not `seen`.
-    pub(crate) fn retain(&mut self, seen: impl Fn(&ObjectKey) -> bool) {
+    /// Drops the objects that are not `seen`, and returns whether there were any.
+    pub(crate) fn retain(&mut self, seen: impl Fn(&ObjectKey) -> bool) -> bool {
+        let before = self.by_key.len();
         self.by_key.retain(|key, _| seen(key));
+        self.by_key.len() < before
     }
 }
 

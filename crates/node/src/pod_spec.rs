@@ -1,12 +1,12 @@
 //! A pod as its worker reads it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::pod::{self, CONTAINER_LISTS};
 use coracle_api::resources::PODS;
-use coracle_api::{Metadata, ObjectKey, Quantity, Revision, Uid};
+use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Quantity, Revision, Uid};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use serde::Deserialize;
 use serde_json::Value;
@@ -41,51 +41,105 @@ impl Role {
     }
 }
 
-/// A pod, decoded once.
-#[derive(Clone, Debug)]
+/// The fields to read of a pod. Managed fields are larger than all the rest.
+const READ: Fields = Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
+
+/// A pod, decoded on demand. The decoded forms are many times larger than the object, which the node shares with the store.
+#[derive(Debug)]
 pub(crate) struct PodView {
     pub(crate) key: ObjectKey,
     pub(crate) uid: Uid,
-    pub(crate) metadata: Metadata,
-    pub(crate) spec: Arc<PodSpec>,
-    /// `spec.ephemeralContainers`, with the fields that all containers have.
-    ephemeral: Arc<Vec<Container>>,
     pub(crate) revision: Revision,
-    pub(crate) value: Arc<Value>,
+    pub(crate) object: Arc<Object>,
+    value: OnceLock<Value>,
+    typed: OnceLock<Arc<Typed>>,
+}
+
+#[derive(Debug, Default)]
+struct Typed {
+    spec: PodSpec,
+    /// `spec.ephemeralContainers`, with the fields that all containers have.
+    ephemeral: Vec<Container>,
+}
+
+/// The JSON of a pod without its managed fields.
+pub(crate) fn value_of(pod: &Object) -> Value {
+    let mut value = pod.fields(READ);
+    value["metadata"]["resourceVersion"] = pod.revision().to_string().into();
+    value
+}
+
+/// The object of a pod's JSON; `None` when it has no uid.
+pub(crate) fn object_of(pod: Value) -> Option<Arc<Object>> {
+    let text = |name: &str| pod["metadata"][name].as_str().unwrap_or_default();
+    if text("uid").is_empty() {
+        return None;
+    }
+    let key = ObjectKey::new(PODS, text("namespace"), text("name"));
+    let revision = Revision::parse(text("resourceVersion")).unwrap_or_default();
+    Some(Arc::new(Object::new(key, revision, pod, Attributes::new())))
 }
 
 impl PodView {
     /// Reads a pod; `None` when it has no uid or its spec is invalid. A pod of the same generation as `known` has the same
     /// spec, which is not decoded again: most changes are of the status.
-    pub(crate) fn new(value: Arc<Value>, known: Option<&Self>) -> Option<Self> {
-        let metadata = Metadata::of(&value);
-        let text = |name: &str| value["metadata"][name].as_str().unwrap_or_default();
-        let key = ObjectKey::new(PODS, text("namespace"), text("name"));
-        let uid = metadata.uid.clone()?;
-        let same = known.filter(|known| known.uid == uid && known.metadata.generation == metadata.generation);
-        let same = same.filter(|known| known.is_sized_as(&value));
-        let (spec, ephemeral) = if let Some(known) = same.filter(|_| metadata.generation > 0) {
-            (Arc::clone(&known.spec), Arc::clone(&known.ephemeral))
-        } else {
-            let failed = |error: &serde_json::Error| tracing::error!(%key, %error, "the pod does not decode");
-            let spec = PodSpec::deserialize(&value["spec"]).inspect_err(failed).ok()?;
-            let ephemeral = Option::<Vec<Container>>::deserialize(&value["spec"]["ephemeralContainers"]);
-            (Arc::new(spec), Arc::new(ephemeral.inspect_err(failed).ok()?.unwrap_or_default()))
+    pub(crate) fn new(object: Arc<Object>, known: Option<&Self>) -> Option<Self> {
+        let (uid, generation) = (object.metadata().uid.clone()?, object.metadata().generation);
+        let (key, revision) = (object.key().clone(), object.revision());
+        let pod = Self { key, uid, revision, object, value: OnceLock::new(), typed: OnceLock::new() };
+        let same = known.filter(|known| known.uid == pod.uid && known.metadata().generation == generation);
+        let typed = match same.filter(|known| generation > 0 && known.is_sized_as(pod.value())) {
+            Some(known) => known.typed.clone(),
+            None => OnceLock::from(pod.decode()?),
         };
-        let revision = Revision::parse(text("resourceVersion")).unwrap_or_default();
-        Some(Self { key, uid, metadata, spec, ephemeral, revision, value })
+        Some(Self { typed, ..pod })
+    }
+
+    /// Reads a pod from its JSON.
+    pub(crate) fn of_value(value: Value) -> Option<Self> {
+        Self::new(object_of(value)?, None)
+    }
+
+    fn decode(&self) -> Option<Arc<Typed>> {
+        let failed = |error: &serde_json::Error| tracing::error!(key = %self.key, %error, "the pod does not decode");
+        let json = &self.value()["spec"];
+        let spec = PodSpec::deserialize(json).inspect_err(failed).ok()?;
+        let ephemeral = Option::<Vec<Container>>::deserialize(&json["ephemeralContainers"]).inspect_err(failed).ok()?;
+        Some(Arc::new(Typed { spec, ephemeral: ephemeral.unwrap_or_default() }))
+    }
+
+    fn typed(&self) -> &Arc<Typed> {
+        self.typed.get_or_init(|| self.decode().unwrap_or_default())
+    }
+
+    pub(crate) fn spec(&self) -> &PodSpec {
+        &self.typed().spec
+    }
+
+    pub(crate) fn value(&self) -> &Value {
+        self.value.get_or_init(|| value_of(&self.object))
+    }
+
+    pub(crate) fn metadata(&self) -> &Metadata {
+        self.object.metadata()
+    }
+
+    /// Drops the decoded forms until their next use.
+    pub(crate) fn rest(&mut self) {
+        self.value.take();
+        self.typed.take();
     }
 
     /// Whether another state of this pod has the same resources.
     pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
-        let (own, other) = (&self.value["spec"], &other["spec"]);
+        let (own, other) = (&self.value()["spec"], &other["spec"]);
         let mut pairs = pod::containers(own).zip(pod::containers(other)).chain([(own, other)]);
         pairs.all(|(own, other)| own["resources"] == other["resources"])
     }
 
     /// This pod with the resources of another state of it.
     pub(crate) fn sized_as(&self, other: &Value) -> Option<Self> {
-        let mut value = Value::clone(&self.value);
+        let mut value = Value::clone(self.value());
         let (own, other) = (&mut value["spec"], &other["spec"]);
         own["resources"] = other["resources"].clone();
         for (list, _) in CONTAINER_LISTS {
@@ -93,7 +147,7 @@ impl PodView {
                 own["resources"] = other[list][index]["resources"].clone();
             }
         }
-        Self::new(Arc::new(value), None)
+        Self::of_value(value)
     }
 
     pub(crate) fn namespace(&self) -> &str {
@@ -111,14 +165,14 @@ impl PodView {
 
     /// Whether the parts that programs see equal those of an earlier state: labels, annotations and container resources.
     pub(crate) fn is_told_as(&self, before: &Self) -> bool {
-        let (now, then) = (&self.value["metadata"], &before.value["metadata"]);
-        self.metadata.generation == before.metadata.generation
+        let (now, then) = (&self.value()["metadata"], &before.value()["metadata"]);
+        self.metadata().generation == before.metadata().generation
             && ["labels", "annotations"].iter().all(|map| now[*map] == then[*map])
     }
 
     /// The metadata that the pod's programs may read on this node.
     pub(crate) fn told_metadata(&self, node: &str) -> PodMetadata {
-        let meta = &self.value["metadata"];
+        let meta = &self.value()["metadata"];
         let texts = |map: &Value| -> BTreeMap<String, String> {
             let pairs = map.as_object().into_iter().flatten();
             pairs.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
@@ -127,7 +181,7 @@ impl PodView {
     }
 
     pub(crate) fn service_account(&self) -> &str {
-        self.spec.service_account_name.as_deref().unwrap_or("default")
+        self.spec().service_account_name.as_deref().unwrap_or("default")
     }
 
     /// The name that the pod's containers see as their host's.
@@ -136,7 +190,7 @@ impl PodView {
     ///
     /// With `setHostnameAsFQDN`, when the whole name is longer than Linux lets a hostname be.
     pub(crate) fn hostname(&self, cluster_domain: &str) -> Result<String, String> {
-        let full = self.full_hostname(cluster_domain).filter(|_| self.spec.set_hostname_as_fqdn == Some(true));
+        let full = self.full_hostname(cluster_domain).filter(|_| self.spec().set_hostname_as_fqdn == Some(true));
         let Some(full) = full else { return Ok(self.short_hostname().to_owned()) };
         if full.len() > FQDN_MAX {
             let length = full.len();
@@ -154,66 +208,66 @@ impl PodView {
     }
 
     fn hostname_override(&self) -> Option<&str> {
-        self.value["spec"]["hostnameOverride"].as_str().filter(|name| !name.is_empty())
+        self.value()["spec"]["hostnameOverride"].as_str().filter(|name| !name.is_empty())
     }
 
     fn short_hostname(&self) -> &str {
         if let Some(name) = self.hostname_override() {
             return name;
         }
-        let name = self.spec.hostname.as_deref().filter(|name| !name.is_empty()).unwrap_or(self.name());
+        let name = self.spec().hostname.as_deref().filter(|name| !name.is_empty()).unwrap_or(self.name());
         let short = name.char_indices().nth(HOSTNAME_MAX).map_or(name, |(end, _)| &name[..end]);
         short.trim_end_matches(['-', '.'])
     }
 
     /// The hostname below the pod's subdomain, where it has one.
     fn full_hostname(&self, cluster_domain: &str) -> Option<String> {
-        let subdomain = self.spec.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
+        let subdomain = self.spec().subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
         let full = || format!("{}.{subdomain}.{}.svc.{cluster_domain}", self.short_hostname(), self.namespace());
         self.hostname_override().is_none().then(full)
     }
 
     /// The runtime that the pod asks for: the class by name, and the handler of crun's annotations.
     pub(crate) fn runtime(&self) -> (Option<&str>, Option<&str>) {
-        let class = self.spec.runtime_class_name.as_deref().filter(|class| !class.is_empty());
-        let annotations = &self.value["metadata"]["annotations"];
+        let class = self.spec().runtime_class_name.as_deref().filter(|class| !class.is_empty());
+        let annotations = &self.value()["metadata"]["annotations"];
         let variant = annotations["module.wasm.image/variant"].as_str();
         let by_variant = variant.filter(|variant| variant.starts_with("compat")).map(|_| "wasm");
         (class, annotations["run.oci.handler"].as_str().or(by_variant))
     }
 
     pub(crate) fn restart_policy(&self) -> RestartPolicy {
-        RestartPolicy::parse(self.spec.restart_policy.as_deref())
+        RestartPolicy::parse(self.spec().restart_policy.as_deref())
     }
 
     /// The grace of the spec.
     pub(crate) fn grace(&self) -> Duration {
-        self.spec.termination_grace_period_seconds.map_or(DEFAULT_GRACE, seconds)
+        self.spec().termination_grace_period_seconds.map_or(DEFAULT_GRACE, seconds)
     }
 
     /// The grace period of a deletion: the deletion's own, or else the spec's.
     pub(crate) fn deletion_grace(&self) -> Duration {
-        self.metadata.deletion_grace_period_seconds.map_or_else(|| self.grace(), seconds)
+        self.metadata().deletion_grace_period_seconds.map_or_else(|| self.grace(), seconds)
     }
 
     /// Whether the API server has it as ended.
     pub(crate) fn is_terminal(&self) -> bool {
-        matches!(self.value["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+        matches!(self.value()["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
     }
 
     /// Its containers with their roles, init containers first, ephemeral ones last.
     pub(crate) fn containers(&self) -> impl Iterator<Item = (Role, &Container)> {
-        let init = self.spec.init_containers.iter().flatten().map(|container| {
+        let init = self.spec().init_containers.iter().flatten().map(|container| {
             let sidecar = container.restart_policy.as_deref() == Some("Always");
             (if sidecar { Role::Sidecar } else { Role::Init }, container)
         });
-        let mains = self.spec.containers.iter().map(|container| (Role::Main, container));
-        init.chain(mains).chain(self.ephemeral.iter().map(|container| (Role::Ephemeral, container)))
+        let mains = self.spec().containers.iter().map(|container| (Role::Main, container));
+        init.chain(mains).chain(self.typed().ephemeral.iter().map(|container| (Role::Ephemeral, container)))
     }
 
     /// `status.qosClass`: the API server's value, else worked out from the containers' resources.
     pub(crate) fn qos_class(&self) -> &str {
-        if let Some(class) = self.value["status"]["qosClass"].as_str() {
+        if let Some(class) = self.value()["status"]["qosClass"].as_str() {
             return class;
         }
         let mut any = false;

@@ -9,7 +9,7 @@ mod restart_all;
 mod setup;
 pub(crate) mod tokens;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use coracle_api::ObjectKey;
 use coracle_base::{Instant, Timestamp};
 
 use crate::admission::Rejection;
-use crate::container::{Container, Step as ContainerStep, StopReason, from_status};
+use crate::container::{Container, Spec, Step as ContainerStep, StopReason, from_status};
 use crate::context::Context;
-use crate::pod_spec::{PodView, Role, seconds};
+use crate::pod_spec::{PodView, Role, seconds, value_of};
 use crate::reasons;
 use crate::runtime::{
     ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId, ProbeResult, PullId,
@@ -84,10 +84,12 @@ pub(crate) struct PodWorker {
     address: Option<IpAddr>,
     holds_address: bool,
     sandbox: Sandbox,
-    volumes: BTreeMap<String, VolumeState>,
+    volumes: BTreeMap<String, Box<VolumeState>>,
     tokens: Tokens,
     containers: Vec<Container>,
-    references: BTreeSet<ObjectKey>,
+    /// The objects that the pod reads, sorted.
+    references: Box<[ObjectKey]>,
+    has_storage_limits: bool,
     /// An object that the pod references has changed.
     objects_changed: bool,
     initialized: bool,
@@ -111,10 +113,10 @@ impl PodWorker {
     ) -> Self {
         let mut resize = Resize::default();
         let pod = match &kept {
-            Some(kept) => resize.hold_back(pod, &kept.pod),
+            Some(kept) => resize.hold_back(pod, &value_of(&kept.pod)),
             None => pod,
         };
-        let status = &pod.value["status"];
+        let status = &pod.value()["status"];
         let started_at = kept.as_ref().map(|kept| kept.started_at).or_else(|| {
             let text = status["startTime"].as_str()?;
             Timestamp::parse(text).ok()
@@ -134,7 +136,8 @@ impl PodWorker {
             volumes: BTreeMap::new(),
             tokens: Tokens::default(),
             containers,
-            references: volume::references(&pod),
+            references: volume::references(&pod).into_iter().collect(),
+            has_storage_limits: storage::has_limits(&pod),
             objects_changed: false,
             initialized: false,
             started_at: started_at.unwrap_or(context.now.wall),
@@ -167,7 +170,7 @@ impl PodWorker {
 
     /// Whether it is new here, so that the node may still refuse it.
     pub(crate) fn is_new(&self) -> bool {
-        let begun = self.pod.value["status"]["startTime"].is_string();
+        let begun = self.pod.value()["status"]["startTime"].is_string();
         !begun && !self.deleting && self.step == Step::Preparing && self.sandbox == Sandbox::None
     }
 
@@ -183,7 +186,7 @@ impl PodWorker {
         context: &mut Context<'_>,
     ) {
         let pod = Arc::clone(&self.pod);
-        let status = &pod.value["status"];
+        let status = &pod.value()["status"];
         let told = status["podIP"].as_str().and_then(|text| text.parse().ok());
         if let Some(kept) = &kept {
             self.tokens = Tokens::restore(kept.tokens.clone(), context.now);
@@ -237,7 +240,7 @@ impl PodWorker {
 
     /// Whether it reads this ConfigMap or Secret.
     pub(crate) fn reads(&self, key: &ObjectKey) -> bool {
-        self.references.contains(key)
+        self.references.binary_search(key).is_ok()
     }
 
     /// Whether the worker has finished and can be dropped.
@@ -257,7 +260,7 @@ impl PodWorker {
         }
         Some(PodCheckpoint {
             uid: self.pod.uid.clone(),
-            pod: Arc::clone(&self.pod.value),
+            pod: Arc::clone(&self.pod.object),
             address: self.address.filter(|_| self.holds_address),
             runtime: self.runtime,
             started_at: self.started_at,
@@ -289,12 +292,12 @@ impl PodWorker {
 
     /// The pod changed in the API.
     pub(crate) fn update(&mut self, pod: Arc<PodView>, context: &mut Context<'_>) {
-        let pod = self.resize.hold_back(pod, &self.pod.value);
+        let pod = self.resize.hold_back(pod, self.pod.value());
         let before = std::mem::replace(&mut self.pod, Arc::clone(&pod));
         // A variable from an annotation may complete a `subPathExpr`.
         let is_held = self.containers.iter().any(|container| container.step == ContainerStep::ConfigError);
         self.objects_changed |= (is_held || volume::shows_pod(&pod)) && !pod.is_told_as(&before);
-        self.report.compare(pod.revision, &pod.value["status"]);
+        self.report.compare(pod.revision, &pod.value()["status"]);
         let crash_loop_max = context.shared.config.crash_loop_max;
         for (role, spec) in pod.containers().skip(self.containers.len()) {
             let mut container = Container::new(role, spec, &pod, crash_loop_max);
@@ -303,7 +306,7 @@ impl PodWorker {
         }
         let Some(address) = self.address else {
             for ((_, spec), container) in pod.containers().zip(&mut self.containers) {
-                container.spec = spec.clone();
+                container.spec = Spec::new(spec.clone());
             }
             return self.note_deletion(context);
         };
@@ -316,7 +319,7 @@ impl PodWorker {
     }
 
     fn note_deletion(&mut self, context: &mut Context<'_>) {
-        if self.pod.metadata.deletion_timestamp.is_some() {
+        if self.pod.metadata().deletion_timestamp.is_some() {
             self.deleting = true;
             self.begin_stop(self.pod.deletion_grace(), context);
         }
@@ -350,6 +353,21 @@ impl PodWorker {
             self.clean_up(context);
         }
         self.report(context);
+    }
+
+    /// Drops the decoded forms of the pod, unless an answer is about to need them.
+    pub(crate) fn rest(&mut self) {
+        let starts = |c: &Container| matches!(c.step, ContainerStep::Creating { .. } | ContainerStep::Starting);
+        if !self.report.is_idle() || self.containers.iter().any(starts) {
+            return;
+        }
+        if let Some(pod) = Arc::get_mut(&mut self.pod) {
+            pod.rest();
+        }
+        self.containers.shrink_to_fit();
+        for container in &mut self.containers {
+            container.spec.rest();
+        }
     }
 
     fn advance_running(&mut self, context: &mut Context<'_>) {
@@ -443,7 +461,7 @@ impl PodWorker {
     }
 
     fn active_deadline(&self) -> Option<Timestamp> {
-        Some(self.started_at + seconds(self.pod.spec.active_deadline_seconds?))
+        Some(self.started_at + seconds(self.pod.spec().active_deadline_seconds?))
     }
 
     fn check_active_deadline(&mut self, context: &mut Context<'_>) {
@@ -459,7 +477,7 @@ impl PodWorker {
 
     /// Whether the node must measure the pod's disk usage.
     pub(crate) fn limits_storage(&self) -> bool {
-        self.step == Step::Running && storage::has_limits(&self.pod)
+        self.step == Step::Running && self.has_storage_limits
     }
 
     /// Takes the pod's disk usage, and evicts the pod if it exceeds a limit.

@@ -16,7 +16,7 @@ const SEARCHES_MAX: usize = 32;
 
 /// The resolver of a pod.
 pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
-    let spec = &pod.value["spec"];
+    let spec = &pod.value()["spec"];
     let on_host = spec["hostNetwork"] == true;
     let mut resolver = match spec["dnsPolicy"].as_str() {
         Some("None") => Resolver::default(),
@@ -60,7 +60,7 @@ fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
 
 /// The pod's `hostAliases`; an invalid address is left out (the API server has refused it).
 pub(crate) fn host_aliases(pod: &PodView) -> Vec<HostAlias> {
-    let aliases = pod.value["spec"]["hostAliases"].as_array().into_iter().flatten();
+    let aliases = pod.value()["spec"]["hostAliases"].as_array().into_iter().flatten();
     let alias = |alias: &Value| {
         Some(HostAlias { address: alias["ip"].as_str()?.parse().ok()?, names: texts(&alias["hostnames"]).collect() })
     };
@@ -78,8 +78,6 @@ fn dedup(list: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use serde_json::json;
 
     use super::*;
@@ -91,7 +89,7 @@ mod tests {
         config.cluster_dns = dns.iter().map(|address| address.parse().unwrap()).collect();
         config.resolver =
             Resolver { nameservers: vec!["192.0.2.1".into()], searches: vec!["lan".into()], options: Vec::new() };
-        of(&PodView::new(Arc::new(pod), None).unwrap(), &config)
+        of(&PodView::of_value(pod).unwrap(), &config)
     }
 
     #[test]

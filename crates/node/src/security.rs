@@ -13,7 +13,7 @@ use crate::runtime::{Profile, Security};
 ///
 /// The message of `CreateContainerConfigError`, when it would run as root and must not.
 pub(crate) fn of(pod: &PodView, container: &Value, image_user: &str) -> Result<Security, String> {
-    let (of_pod, own) = (&pod.value["spec"]["securityContext"], &container["securityContext"]);
+    let (of_pod, own) = (&pod.value()["spec"]["securityContext"], &container["securityContext"]);
     let either = |name: &str| if own[name].is_null() { &of_pod[name] } else { &own[name] };
     let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
     let user = number(either("runAsUser"));
@@ -89,8 +89,6 @@ pub(crate) fn oom_score_adjust(pod: &PodView, memory_request: u64, node_memory: 
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use serde_json::json;
 
     use super::*;
@@ -98,7 +96,7 @@ mod tests {
     fn resolved(pod: Value, container: Value, image_user: &str) -> Result<Security, String> {
         let value = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
             "spec": {"securityContext": pod, "containers": []}});
-        let pod = PodView::new(Arc::new(value), None).unwrap();
+        let pod = PodView::of_value(value).unwrap();
         of(&pod, &json!({"name": "c", "securityContext": container}), image_user)
     }
 

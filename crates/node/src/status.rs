@@ -89,7 +89,7 @@ impl StatusParts<'_> {
         }
         let phase = self.phase();
         self.update_conditions(phase, conditions, now);
-        let generation = self.pod.metadata.generation;
+        let generation = self.pod.metadata().generation;
         let mut status = Map::new();
         let mut set = |name: &str, value: Value| status.insert(name.into(), value);
         set("phase", json!(phase));
@@ -108,7 +108,7 @@ impl StatusParts<'_> {
             set("reason", json!(verdict.reason));
             set("message", json!(verdict.message));
         }
-        let whole = &self.pod.value["spec"]["resources"];
+        let whole = &self.pod.value()["spec"]["resources"];
         if whole.is_object() {
             let applied = self.containers.iter().find_map(Container::applied);
             set("resources", applied.map_or(whole, |size| &size.pod).clone());
@@ -119,7 +119,7 @@ impl StatusParts<'_> {
             let wanted = self.containers.iter().filter(|container| roles.contains(&container.role));
             wanted.map(|container| self.container(container)).collect()
         };
-        set("containerStatuses", json!(list(&[Role::Main])));
+        set("containerStatuses", Value::Array(list(&[Role::Main])));
         let others = [
             ("initContainerStatuses", &[Role::Init, Role::Sidecar][..]),
             ("ephemeralContainerStatuses", &[Role::Ephemeral]),
@@ -127,7 +127,7 @@ impl StatusParts<'_> {
         for (name, roles) in others {
             let statuses = list(roles);
             if !statuses.is_empty() {
-                set(name, json!(statuses));
+                set(name, Value::Array(statuses));
             }
         }
         Value::Object(status)
@@ -142,8 +142,8 @@ impl StatusParts<'_> {
             "qosClass": self.pod.qos_class(),
             "startTime": self.started_at.rfc3339(),
         });
-        if self.pod.metadata.generation > 0 {
-            status["observedGeneration"] = json!(self.pod.metadata.generation);
+        if self.pod.metadata().generation > 0 {
+            status["observedGeneration"] = json!(self.pod.metadata().generation);
         }
         status
     }
@@ -221,9 +221,9 @@ impl StatusParts<'_> {
 
     /// `Ready` waits for the conditions of `spec.readinessGates`, which others set.
     fn readiness_gates(&self) -> (&'static str, String) {
-        let conditions = self.pod.value["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let conditions = self.pod.value()["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
         let mut missing = Vec::new();
-        for gate in self.pod.spec.readiness_gates.iter().flatten() {
+        for gate in self.pod.spec().readiness_gates.iter().flatten() {
             let kind = &gate.condition_type;
             match conditions.iter().find(|condition| condition["type"] == **kind) {
                 None => missing.push(format!("corresponding condition of pod readiness gate {kind:?} does not exist.")),
@@ -269,7 +269,7 @@ impl StatusParts<'_> {
         }
         let mounts: Vec<Value> = container.spec.volume_mounts.iter().flatten().map(mount_status).collect();
         if !mounts.is_empty() {
-            status["volumeMounts"] = json!(mounts);
+            status["volumeMounts"] = Value::Array(mounts);
         }
         status
     }
@@ -297,7 +297,7 @@ impl StatusParts<'_> {
             return self.terminated(container, end);
         }
         // This covers every container, init containers among them, as the kubelet has it.
-        let initializing = self.pod.spec.init_containers.iter().flatten().next().is_some();
+        let initializing = self.pod.spec().init_containers.iter().flatten().next().is_some();
         let reason = if initializing { reasons::POD_INITIALIZING } else { reasons::CONTAINER_CREATING };
         json!({"waiting": {"reason": reason}})
     }
@@ -322,6 +322,11 @@ impl StatusParts<'_> {
 }
 
 impl Condition {
+    /// Its `type` and `status`.
+    pub(crate) fn summary(&self) -> (&'static str, &'static str) {
+        (self.kind, if self.holds { "True" } else { "False" })
+    }
+
     fn value(&self, generation: i64) -> Value {
         let mut value = json!({
             "type": self.kind,

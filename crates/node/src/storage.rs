@@ -43,7 +43,7 @@ pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
 }
 
 fn volume_limits(pod: &PodView) -> impl Iterator<Item = (&str, Limit)> {
-    pod.spec.volumes.iter().flatten().filter_map(|volume| {
+    pod.spec().volumes.iter().flatten().filter_map(|volume| {
         let limit = parse(&volume.empty_dir.as_ref()?.size_limit.as_ref()?.0)?;
         (limit.1 > 0).then_some((volume.name.as_str(), limit))
     })

@@ -86,7 +86,7 @@ pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
     let mut keys: BTreeSet<_> = claim::keys(pod).collect();
     let mut config_map = |name: &str| keys.insert(ObjectKey::new(CONFIG_MAPS, pod.namespace(), name));
     let projections = || {
-        let projected = pod.spec.volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref());
+        let projected = pod.spec().volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref());
         projected.flat_map(|projected| projected.sources.iter().flatten())
     };
     let env_from = || pod.containers().flat_map(|(_, container)| container.env_from.iter().flatten());
@@ -94,14 +94,14 @@ pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
         let variables = pod.containers().flat_map(|(_, container)| container.env.iter().flatten());
         variables.filter_map(|variable| variable.value_from.as_ref())
     };
-    for volume in pod.spec.volumes.iter().flatten() {
+    for volume in pod.spec().volumes.iter().flatten() {
         volume.config_map.iter().for_each(|source| _ = config_map(&source.name));
     }
     projections().filter_map(|p| p.config_map.as_ref()).for_each(|source| _ = config_map(&source.name));
     env_from().filter_map(|source| source.config_map_ref.as_ref()).for_each(|source| _ = config_map(&source.name));
     env().filter_map(|source| source.config_map_key_ref.as_ref()).for_each(|source| _ = config_map(&source.name));
     let mut secret = |name: &str| keys.insert(ObjectKey::new(SECRETS, pod.namespace(), name));
-    for volume in pod.spec.volumes.iter().flatten() {
+    for volume in pod.spec().volumes.iter().flatten() {
         volume.secret.iter().filter_map(|source| source.secret_name.as_ref()).for_each(|name| _ = secret(name));
     }
     projections().filter_map(|p| p.secret.as_ref()).for_each(|source| _ = secret(&source.name));
@@ -113,7 +113,7 @@ pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
 
 /// Whether a volume shows the pod itself: such files follow its labels and annotations.
 pub(crate) fn shows_pod(pod: &PodView) -> bool {
-    pod.spec.volumes.iter().flatten().any(|volume| {
+    pod.spec().volumes.iter().flatten().any(|volume| {
         let mut projections = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
         volume.downward_api.is_some() || projections.any(|projection| projection.downward_api.is_some())
     })
@@ -152,7 +152,7 @@ impl Files<'_> {
             let text = tokens.text(&tokens::key_of(source)).unwrap_or_else(|| Err("the token is on its way".into()))?;
             // With `fsGroup` only that group reads the token, regardless of the volume's mode. Otherwise any user of the containers must
             // be able to, as with kubelets.
-            let grouped = self.downward.pod.value["spec"]["securityContext"]["fsGroup"].is_number();
+            let grouped = self.downward.pod.value()["spec"]["securityContext"]["fsGroup"].is_number();
             self.add(&source.path, text, grouped.then_some(TOKEN_MODE))
         } else {
             Err("a source of the projected volume is not supported by this node".into())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES};
-use coracle_api::{Fields, Object, ObjectKey, Response, Uid};
+use coracle_api::{Object, ObjectKey, Response, Uid};
 use coracle_base::{DelayQueue, Instant, Now};
 
 use crate::admission;
@@ -19,16 +19,13 @@ use crate::{Checkpoint, PodCheckpoint, RequestId};
 /// How long checkpointed pods wait for the API server, which may want other pods by now. Then they run without it.
 const API_WAIT: Duration = Duration::from_secs(5);
 
-/// The fields to read of a pod. Managed fields are larger than all the rest, and a node may have ten thousand pods.
-const READ: Fields = Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
-
 /// How many pods are advanced in one step at most, so that a step stays short; the others have their turn in the next.
 const ADVANCED_MAX: usize = 16;
 
 /// The pods.
 #[derive(Debug)]
 pub(super) struct Pods {
-    workers: BTreeMap<Uid, PodWorker>,
+    workers: BTreeMap<Uid, Box<PodWorker>>,
     timers: DelayQueue<Uid>,
     /// The pods to advance at the end of this step or later ones.
     touched: Touched,
@@ -75,7 +72,7 @@ impl Touched {
     }
 
     /// Brings the ledger up to date.
-    fn settle(&mut self, workers: &BTreeMap<Uid, PodWorker>, ledger: &mut admission::Ledger) {
+    fn settle(&mut self, workers: &BTreeMap<Uid, Box<PodWorker>>, ledger: &mut admission::Ledger) {
         while let Some(uid) = self.unsettled.pop_first() {
             match workers.get(&uid).filter(|worker| worker.counts()) {
                 Some(worker) => ledger.add(worker.pod()),
@@ -123,7 +120,7 @@ impl Pods {
     }
 
     pub(super) fn has_running_container(&self) -> bool {
-        self.workers.values().any(PodWorker::has_running_container)
+        self.workers.values().any(|worker| worker.has_running_container())
     }
 
     /// The pods whose use of the disk is to be measured.
@@ -133,7 +130,7 @@ impl Pods {
 
     /// The ids of the images that containers have.
     pub(super) fn images(&self) -> BTreeSet<String> {
-        self.workers.values().flat_map(PodWorker::images).map(str::to_owned).collect()
+        self.workers.values().flat_map(|worker| worker.images()).map(str::to_owned).collect()
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
@@ -144,11 +141,14 @@ impl Pods {
 
     /// A pod changed in the API.
     pub(super) fn watch(&mut self, object: &Arc<Object>, deleted: bool, context: &mut Context<'_>) {
-        let known = object.metadata().uid.as_ref().and_then(|uid| self.workers.get(uid)).map(PodWorker::pod);
-        let mut value = object.fields(READ);
-        value["metadata"]["resourceVersion"] = object.revision().to_string().into();
-        let Some(pod) = PodView::new(Arc::new(value), known) else { return };
-        if pod.spec.node_name.as_deref() != Some(context.shared.config.name.as_str()) {
+        let known = object.metadata().uid.as_ref().and_then(|uid| self.workers.get(uid)).map(|worker| worker.pod());
+        // A listing repeats every pod, and must not decode the unchanged ones.
+        if let Some(known) = known.filter(|known| self.listing && !deleted && known.object == *object) {
+            self.seen.insert(known.uid.clone());
+            return;
+        }
+        let Some(pod) = PodView::new(Arc::clone(object), known) else { return };
+        if pod.spec().node_name.as_deref() != Some(context.shared.config.name.as_str()) {
             return;
         }
         let (uid, pod) = (pod.uid.clone(), Arc::new(pod));
@@ -169,9 +169,12 @@ impl Pods {
     }
 
     /// An object that pods may read changed. A pod reads a volume through its claim.
-    pub(super) fn object_changed(&mut self, object: &Object) {
+    pub(super) fn object_changed(&mut self, object: &Object, is_known: bool) {
         if self.listing {
             self.seen_objects.insert(object.key().clone());
+            if is_known {
+                return;
+            }
         }
         let claim = coracle_api::storage::claim_of(object);
         let key = claim.as_ref().unwrap_or(object.key());
@@ -195,17 +198,20 @@ impl Pods {
             return;
         }
         let seen = std::mem::take(&mut self.seen_objects);
-        context.shared.objects.retain(|key| seen.contains(key));
+        let has_lost = context.shared.objects.retain(|key| seen.contains(key));
         let seen = &self.seen;
         self.arrived.retain(|uid, _| seen.contains(uid));
         for (uid, worker) in &mut self.workers {
+            if self.compared && !has_lost && seen.contains(uid) {
+                continue;
+            }
             worker.object_changed();
+            self.touched.insert(uid.clone());
             // The first listing is compared later, once the runtime has reported its containers.
             if self.compared && !seen.contains(uid) {
                 worker.removed_from_api(context);
             }
         }
-        self.workers.keys().cloned().for_each(|uid| self.touched.insert(uid));
         if self.compared {
             self.seen.clear();
         }
@@ -223,14 +229,15 @@ impl Pods {
                 continue;
             };
             self.touched.insert(pod.uid.clone());
-            self.workers.insert(pod.uid.clone(), PodWorker::new(pod, Some(kept), existing, context));
+            self.workers.insert(pod.uid.clone(), Box::new(PodWorker::new(pod, Some(kept), existing, context)));
         }
         if !self.synced {
             return;
         }
         let mut arrived: Vec<_> = std::mem::take(&mut self.arrived).into_iter().collect();
         // The oldest pod gets the room.
-        arrived.sort_by(|(a, x), (b, y)| (x.metadata.creation_timestamp, a).cmp(&(y.metadata.creation_timestamp, b)));
+        arrived
+            .sort_by(|(a, x), (b, y)| (x.metadata().creation_timestamp, a).cmp(&(y.metadata().creation_timestamp, b)));
         for (uid, pod) in arrived {
             let mut worker = PodWorker::new(pod, None, existing, context);
             if worker.is_new() {
@@ -241,7 +248,7 @@ impl Pods {
                     worker.reject(rejection, context);
                 }
             }
-            self.workers.insert(uid.clone(), worker);
+            self.workers.insert(uid.clone(), Box::new(worker));
             self.touched.insert(uid);
         }
         if !self.listing && !std::mem::replace(&mut self.compared, true) {
@@ -361,7 +368,7 @@ impl Pods {
         }
         for _ in 0..ADVANCED_MAX {
             let Some(uid) = self.touched.waiting.pop_first() else { return };
-            if self.workers.get(&uid).is_some_and(PodWorker::has_new_resize) {
+            if self.workers.get(&uid).is_some_and(|worker| worker.has_new_resize()) {
                 self.deferred.retain(|other| *other != uid);
                 self.try_resize(uid.clone(), context);
             }
@@ -378,6 +385,11 @@ impl Pods {
                 Some(instant) => self.timers.set(uid, instant),
                 None => self.timers.remove(&uid),
             }
+            // A later entry in the ledger would decode the resting pod again.
+            if worker.counts() {
+                self.ledger.add(worker.pod());
+            }
+            worker.rest();
         }
     }
 
@@ -398,7 +410,7 @@ impl Pods {
     fn try_resize(&mut self, uid: Uid, context: &mut Context<'_>) {
         self.touched.settle(&self.workers, &mut self.ledger);
         if self.workers.get_mut(&uid).is_some_and(|worker| !worker.allocate(&mut self.ledger, context)) {
-            let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec.priority);
+            let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec().priority);
             let place = self.deferred.partition_point(|other| priority(other) >= priority(&uid));
             self.deferred.insert(place, uid);
         }

@@ -2,7 +2,7 @@
 
 use super::{
     Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId, ProbeKind, ProbeResult,
-    READY_AFTER, Step, Stop, StopReason, StopStep, Verdict, reasons,
+    READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
 };
 use k8s_openapi::api::core::v1::LifecycleHandler;
 
@@ -189,6 +189,9 @@ impl Container {
         let kind = self.probers[index].kind;
         self.say_unhealthy(pod, kind, result, context);
         let verdict = self.probers[index].count(result);
+        if verdict == Some(Verdict::Passed) && context.shared.config.steady_containers {
+            self.probers[index].end();
+        }
         self.judge(pod, address, index, verdict, context);
         true
     }
@@ -383,7 +386,7 @@ impl Container {
         address: IpAddr,
         context: &mut Context<'_>,
     ) {
-        self.spec = spec.clone();
+        self.spec = Spec::new(spec.clone());
         match self.step {
             Step::Starting | Step::Running => {
                 let message = format!("Container {} definition changed, will be restarted", self.name());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_base::Instant;
 
-use super::{Container, ContainerSpecView, Context, EventType, PodView, Step, StopReason, reasons, spec_value};
+use super::{Container, ContainerSpecView, Context, EventType, PodView, Spec, Step, StopReason, reasons, spec_value};
 use crate::runtime::{ContainerId, RuntimeCommand};
 use crate::size::Size;
 
@@ -25,7 +25,7 @@ pub(super) struct Resizing {
 impl Container {
     /// The size that the node has allocated.
     pub(crate) fn allocated(&self, pod: &PodView) -> Size {
-        Size::of(spec_value(pod, self.role, self.name()), &pod.value["spec"])
+        Size::of(spec_value(pod, self.role, self.name()), &pod.value()["spec"])
     }
 
     /// The size of the instance, while it differs from the allocated size.
@@ -50,7 +50,8 @@ impl Container {
     /// The node allocated the size of `pod` in place of that of `before`.
     pub(crate) fn allocate(&mut self, spec: &ContainerSpecView, before: &PodView, pod: &PodView) {
         let old = self.allocated(before);
-        self.spec.resources.clone_from(&spec.resources);
+        self.spec =
+            Spec::new(ContainerSpecView { resources: spec.resources.clone(), ..ContainerSpecView::clone(&self.spec) });
         if old == self.allocated(pod) {
             return;
         }

@@ -63,7 +63,7 @@ impl Container {
                 self.running_since = existing.started_at.or(kept.running_since);
                 let ran = self.running_since.map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
                 self.resume_probing(now.mono, ran, kept.started, kept.ready);
-                let status = &pod.value["status"];
+                let status = &pod.value()["status"];
                 // The last agent may have ended between the allocation of a size and the runtime's answer.
                 let reported = status_of(status, self.name()).filter(|own| own["restartCount"] == instance);
                 let reported = reported.map(|own| Size::of(own, status));

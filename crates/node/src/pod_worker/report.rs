@@ -1,5 +1,6 @@
 //! Reports a pod to the API server: its status, one patch at a time, and finally its deletion.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use coracle_api::{Fields, Method, Request, Response, Revision, UserInfo};
@@ -24,7 +25,7 @@ const VERSION: Fields = Fields::Only(&[("metadata", Fields::Only(&[("resourceVer
 pub(super) struct Report {
     conditions: Vec<Condition>,
     /// The status that the API server has, and the revision that wrote it.
-    acknowledged: Option<Value>,
+    acknowledged: Option<Summary>,
     revision: Revision,
     /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
@@ -39,8 +40,25 @@ pub(super) struct Report {
 
 #[derive(Debug)]
 enum Sent {
-    Status(Value),
+    Status(Summary),
     Delete,
+}
+
+/// The parts of a sent status that the agent compares later. A whole status would be most of an idle pod's memory.
+#[derive(Debug, PartialEq, Eq)]
+struct Summary {
+    digest: u64,
+    conditions: Vec<(&'static str, &'static str)>,
+}
+
+impl Summary {
+    fn of(status: &Value, conditions: &[Condition]) -> Self {
+        let mut hasher = DefaultHasher::new();
+        status.hash(&mut hasher);
+        // The status of a rejected pod has no conditions.
+        let sent = status.get("conditions").map(|_| conditions.iter().map(Condition::summary).collect::<Vec<_>>());
+        Self { digest: hasher.finish(), conditions: sent.unwrap_or_default() }
+    }
 }
 
 impl Report {
@@ -65,12 +83,16 @@ impl Report {
     /// Restores the node's conditions if another writer changed them. A controller marks a pod as not Ready after its node's silence.
     pub(super) fn compare(&mut self, revision: Revision, status: &Value) {
         let Some(own) = self.acknowledged.as_ref().filter(|_| revision > self.revision) else { return };
-        let list = |status: &Value| status["conditions"].as_array().cloned().unwrap_or_default();
-        let theirs = list(status);
-        let is_there = |own: &Value| theirs.iter().any(|c| c["type"] == own["type"] && c["status"] == own["status"]);
-        if !list(own).iter().all(is_there) {
+        let theirs = status["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let is_there = |kind: &str, holds: &str| theirs.iter().any(|c| c["type"] == kind && c["status"] == holds);
+        if !own.conditions.iter().all(|&(kind, holds)| is_there(kind, holds)) {
             self.acknowledged = None;
         }
+    }
+
+    /// Whether no request is due or in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        self.due.is_none() && self.in_flight.is_none()
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
@@ -93,9 +115,11 @@ impl PodWorker {
         if !self.report.frozen {
             let mut conditions = std::mem::take(&mut self.report.conditions);
             let status = self.status_parts(&context.shared.config).build(&mut conditions, now.wall);
+            let summary = Summary::of(&status, &conditions);
+            conditions.shrink_to_fit();
             self.report.conditions = conditions;
-            if self.report.acknowledged.as_ref() != Some(&status) {
-                return self.send_status(status, context);
+            if self.report.acknowledged.as_ref() != Some(&summary) {
+                return self.send_status(status, summary, context);
             }
         }
         if self.deleting && self.step == Step::Ended && self.sandbox == Sandbox::Removed {
@@ -124,11 +148,12 @@ impl PodWorker {
         format!("/api/v1/namespaces/{}/pods/{}", self.pod.namespace(), self.pod.name())
     }
 
-    fn send_status(&mut self, status: Value, context: &mut Context<'_>) {
+    fn send_status(&mut self, status: Value, summary: Summary, context: &mut Context<'_>) {
         let user = UserInfo::node(&context.shared.config.name);
-        let mut patch = json!({"metadata": {"uid": self.pod.uid.as_str()}, "status": status});
+        let mut patch = json!({"metadata": {"uid": self.pod.uid.as_str()}});
+        patch["status"] = status;
         // Conditions merge by type, so a condition goes only by a directive. A pod of the first generation was never resized.
-        if self.pod.metadata.generation > 1
+        if self.pod.metadata().generation > 1
             && let Some(Value::Array(conditions)) = patch["status"].get_mut("conditions")
         {
             for kind in RESIZE_CONDITIONS {
@@ -141,7 +166,7 @@ impl PodWorker {
             .content_type("application/strategic-merge-patch+json")
             .json(patch);
         let id = context.request(Purpose::Pod(self.pod.uid.clone()), request);
-        self.report.in_flight = Some((id, Sent::Status(status)));
+        self.report.in_flight = Some((id, Sent::Status(summary)));
     }
 
     fn send_delete(&mut self, context: &mut Context<'_>) {
@@ -172,13 +197,13 @@ impl PodWorker {
         }
         self.report.backoff.reset();
         match sent {
-            Sent::Status(status) => {
+            Sent::Status(summary) => {
                 let written = VERSION.read(&response.bytes()).unwrap_or_default();
                 let revision = written["metadata"]["resourceVersion"].as_str().and_then(Revision::parse);
                 self.report.revision = revision.unwrap_or_default();
-                self.report.acknowledged = Some(status);
+                self.report.acknowledged = Some(summary);
                 // The watch may have told of a later write already.
-                self.report.compare(self.pod.revision, &self.pod.value["status"]);
+                self.report.compare(self.pod.revision, &self.pod.value()["status"]);
             }
             Sent::Delete => self.report.deleted = true,
         }

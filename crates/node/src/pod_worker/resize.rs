@@ -23,7 +23,7 @@ pub(super) struct Resize {
 impl Resize {
     /// Takes a pod from the API, and returns it with the size of `allocated`.
     pub(super) fn hold_back(&mut self, pod: Arc<PodView>, allocated: &Value) -> Arc<PodView> {
-        if !self.wanted.take().is_some_and(|before| before.is_sized_as(&pod.value)) {
+        if !self.wanted.take().is_some_and(|before| before.is_sized_as(pod.value())) {
             self.pending = None;
         }
         if pod.is_sized_as(allocated) {

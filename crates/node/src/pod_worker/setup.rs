@@ -109,7 +109,7 @@ impl PodWorker {
             self.take_address(address, context);
         }
         let Some(address) = self.address else { return };
-        let security = &self.pod.value["spec"]["securityContext"];
+        let security = &self.pod.value()["spec"]["securityContext"];
         let sysctl = |item: &Value| Some((item["name"].as_str()?.to_owned(), item["value"].as_str()?.to_owned()));
         self.sandbox = Sandbox::Creating;
         let sandbox = SandboxSpec {
@@ -233,7 +233,7 @@ impl PodWorker {
         let pod = Arc::clone(&self.pod);
         let now = context.now.mono;
         let budget = Budget::of_volumes();
-        for volume in pod.spec.volumes.iter().flatten() {
+        for volume in pod.spec().volumes.iter().flatten() {
             let downward = Downward { pod: &pod, config: &context.shared.config, address: self.address };
             let tokens = context.shared.config.service_account_tokens.then_some(&self.tokens);
             let runtime = self.runtime.and_then(|runtime| context.shared.config.runtimes.get(&runtime));
@@ -255,7 +255,7 @@ impl PodWorker {
                 Err(why) if why == crate::volume::claim::FOLDER_PENDING => {}
                 Err(why) => self.mount_failed(&volume.name, why, context),
             }
-            self.volumes.insert(volume.name.clone(), VolumeState { wanted, written, retry: None, backoff });
+            self.volumes.insert(volume.name.clone(), Box::new(VolumeState { wanted, written, retry: None, backoff }));
         }
     }
 
@@ -320,7 +320,7 @@ pub(super) fn runtime_of(status: &Value, config: &NodeConfig) -> Option<RuntimeK
 }
 
 fn namespaces(pod: &PodView) -> Namespaces {
-    let asks = |field: &str| pod.value["spec"][field] == true;
+    let asks = |field: &str| pod.value()["spec"][field] == true;
     Namespaces {
         host_network: asks("hostNetwork"),
         host_pid: asks("hostPID"),

@@ -138,7 +138,7 @@ fn refresh(seconds: i64) -> Duration {
 
 /// The tokens that the pod's volumes ask for.
 fn keys(pod: &PodView) -> impl Iterator<Item = TokenKey> {
-    let projected = pod.spec.volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref());
+    let projected = pod.spec().volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref());
     let sources = projected.flat_map(|projected| projected.sources.iter().flatten());
     sources.filter_map(|source| source.service_account_token.as_ref()).map(key_of)
 }

@@ -13,7 +13,7 @@ use crate::runtime::VolumeSource;
 pub(crate) const FOLDER_PENDING: &str = "the node has not made the folder yet";
 
 fn volumes(pod: &PodView) -> impl Iterator<Item = &Value> {
-    pod.value["spec"]["volumes"].as_array().into_iter().flatten()
+    pod.value()["spec"]["volumes"].as_array().into_iter().flatten()
 }
 
 fn key_of(pod: &PodView, volume: &Value) -> Option<ObjectKey> {

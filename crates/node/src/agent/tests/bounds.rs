@@ -1,9 +1,9 @@
-//! Pods whose specs expand to more than the node gives them.
+//! The memory of pods: idle ones, and those whose specs expand to more than the node gives them.
 
 use expect_test::expect;
 use serde_json::{Value, json};
 
-use super::harness::{Harness, pod};
+use super::harness::{Harness, pod, secs};
 
 /// A node with a ConfigMap `large` of 1 MiB, and a pod that `change` has changed.
 fn node_with(change: impl FnOnce(&mut Value)) -> Harness {
@@ -58,4 +58,15 @@ fn a_path_of_too_many_levels_reaches_no_runtime() {
         spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "subPath": path}]);
     });
     assert_eq!(why_it_waits(&h), "a path in a volume must have at most 64 levels");
+}
+
+#[test]
+fn an_idle_pod_keeps_no_decoded_spec() {
+    let mut h = node_with(|_| ());
+    h.apply(pod("other"));
+    assert!(h.holds_decoded_spec());
+    h.settle();
+    h.advance(secs(30));
+    assert_eq!(h.running(), 2);
+    assert!(!h.holds_decoded_spec());
 }

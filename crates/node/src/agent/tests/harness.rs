@@ -520,6 +520,11 @@ impl Harness {
 
     // Observations for tests.
 
+    /// Whether the agent holds a typed spec of a pod or a container.
+    pub(super) fn holds_decoded_spec(&self) -> bool {
+        format!("{:?}", self.agent).contains("image_pull_policy")
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.objects.contains_key(&ObjectKey::new(PODS, "default", name))
     }
