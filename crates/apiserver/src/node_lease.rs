@@ -29,8 +29,8 @@ impl Heartbeats {
             return;
         }
         let mut heard = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if heard.insert(node.to_owned(), now).is_none() {
-            // A new node is an occasion to forget deleted ones.
+        if heard.insert(node.to_owned(), now).is_none() && heard.len().is_power_of_two() {
+            // Forgets deleted nodes. A look at every new node would be quadratic.
             heard.retain(|node, _| exists(node));
         }
     }

@@ -2,7 +2,7 @@
 
 mod everyday;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
@@ -197,12 +197,20 @@ pub(crate) struct Network {
     /// The same over HTTPS, by default port 443
     #[arg(long, value_name = "WHERE", default_value = "", hide_default_value = true)]
     pub(crate) ingress_https: String,
+    /// The addresses of pods instead of 10.42.0.0/16, a /24 for each node; give the same range to every member at every start
+    #[arg(long, value_name = "ADDR/BITS", value_parser = range)]
+    pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
     /// Serve the cluster's DNS at this address, too
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns: Option<SocketAddr>,
     /// Ask this resolver for names outside the cluster instead of the machine's own; may be given several times
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns_upstream: Vec<SocketAddr>,
+}
+
+fn range(text: &str) -> Result<(Ipv4Addr, u8), String> {
+    let parts = text.split_once('/').and_then(|(network, prefix)| network.parse().ok().zip(prefix.parse().ok()));
+    parts.ok_or_else(|| "a range looks like 10.64.0.0/12".to_owned())
 }
 
 impl Network {

@@ -1,7 +1,7 @@
 //! The options of a cluster. How a cluster is started by them is in `start.rs`.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +63,7 @@ pub struct ClusterBuilder {
     definitions: Vec<Result<String, String>>,
     pub(crate) images: Vec<Image>,
     pub(crate) capacity: Option<Capacity>,
+    pod_range: Option<(Ipv4Addr, u8)>,
     #[cfg(feature = "wasm")]
     pub(crate) max_pods: Option<u32>,
     pub(crate) node_port_address: Option<IpAddr>,

@@ -30,6 +30,8 @@ const HEAD_BYTES: usize = 41;
 const ENDED_KEPT: usize = 5;
 /// The longest line. The store splits longer ones, as container runtimes do.
 const LINE_BYTES_MAX: usize = 16 << 10;
+/// The files that stay open between writes. A node may run more containers than it may have open files.
+const OPEN_FILES_MAX: usize = 16;
 
 /// A line, or the part of one that was cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +75,8 @@ pub(crate) struct LogStore {
     containers: Mutex<BTreeMap<(Uid, String), Shared>>,
     /// The pods whose objects are there: their logs stay, even when nothing of them runs any more.
     pods: Mutex<BTreeSet<Uid>>,
+    /// The files of the running instances that wrote last, the latest at the back.
+    open: Mutex<VecDeque<(ContainerId, File)>>,
     /// Folders of pods that are gone, each until it is removed.
     gone: Arc<Mutex<VecDeque<PathBuf>>>,
 }
@@ -99,9 +103,35 @@ impl LogStore {
         let log = instances.entry(id.instance).or_default();
         change(log);
         if let Some(directory) = self.directory.get() {
-            log.save(&path(directory, id));
+            self.save(directory, id, log);
         }
         log.tell();
+    }
+
+    /// Brings the file up to date. If it does not open, the next change tries again.
+    fn save(&self, directory: &Path, id: &ContainerId, log: &mut InstanceLog) {
+        if log.saved == Some((log.count(), log.ended)) {
+            return;
+        }
+        let is_new = log.saved.is_none();
+        let kept = {
+            let mut files = lock(&self.open);
+            let place = files.iter().position(|(owner, _)| owner == id);
+            place.and_then(|place| files.remove(place))
+        };
+        let reopen = || Some((id.clone(), open(&path(directory, id), is_new).ok()?));
+        let Some((owner, mut file)) = kept.filter(|_| !is_new).or_else(reopen) else { return };
+        log.save(&mut file);
+        // Many containers write nothing after their start.
+        if is_new || log.ended {
+            return;
+        }
+        let mut files = lock(&self.open);
+        let oldest = if files.len() < OPEN_FILES_MAX { None } else { files.pop_front() };
+        files.push_back((owner, file));
+        // Closing a file may wait for the disk.
+        drop(files);
+        drop(oldest);
     }
 
     /// Continues the log of a container that outlived the previous process.
@@ -202,6 +232,7 @@ impl LogStore {
     /// process removes any leftovers (`synced`).
     fn remove(&self, pod: &Uid) {
         lock(&self.containers).retain(|(uid, _), _| uid != pod);
+        lock(&self.open).retain(|(id, _)| id.pod != *pod);
         let Some(directory) = self.directory.get() else { return };
         let mut gone = lock(&self.gone);
         gone.push_back(directory.join(pod.as_str()));
@@ -309,15 +340,8 @@ impl InstanceLog {
     }
 
     /// Appends the new lines to the file. At twice the bound, rewrites the file with the retained lines.
-    ///
-    /// The file is open only during this call: a node may run more containers than it may have open files. Where it cannot be written
-    /// now, the next change tries again.
-    fn save(&mut self, path: &Path) {
+    fn save(&mut self, file: &mut File) {
         let count = self.count();
-        if self.saved == Some((count, self.ended)) {
-            return;
-        }
-        let Ok(mut file) = open(path, self.saved.is_none()) else { return };
         let (saved, _) = self.saved.unwrap_or_default();
         let new = usize::try_from(count - saved).map_or(self.lines.len(), |new| new.min(self.lines.len()));
         let mut out = self.encode(self.lines.len() - new);
@@ -328,7 +352,7 @@ impl InstanceLog {
         }
         self.saved = Some((count, self.ended));
         // A piece of it may have been written: that file is not gone on with.
-        self.written = write(&mut file, self.written, &out).unwrap_or(usize::MAX);
+        self.written = write(file, self.written, &out).unwrap_or(usize::MAX);
     }
 
     /// The lines from one on as they are in the file, and how it ended.

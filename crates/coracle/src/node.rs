@@ -2,7 +2,7 @@
 //!
 //! Agents decide; this loop only carries their outputs to runtimes, the API server and the brain, and brings answers back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -34,7 +34,7 @@ mod host;
 mod runtimes;
 
 pub(crate) use checkpoint::Keeper;
-use events::EventWriter;
+use events::{EventBudget, EventWriter};
 use fake::FakeNode;
 #[cfg(feature = "wasm")]
 pub(crate) use host::Host;
@@ -50,6 +50,9 @@ const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
 const TURNS_MAX: usize = 64;
 /// The most rounds of immediate answers from a fake runtime before its agent gets its tick.
 const ANSWERS_MAX: usize = 16;
+/// While this many requests and starts are under way, new fake nodes and their new pods wait. A starting pod holds many times the
+/// memory of an idle one, and a full queue of the brain would lose heartbeats.
+const UNDER_WAY_MAX: usize = 256;
 
 /// Gives other parts of the process each node's runtime, by the node's name.
 #[derive(Debug, Default)]
@@ -78,10 +81,15 @@ impl Nodes {
     }
 
     /// Removes a node and its routes.
-    fn forget(&self, node: &str) {
+    fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
         self.runtimes.write().expect("nothing panics while it holds the lock").remove(node);
         self.usage.forget(node);
-        self.routes.write().expect("nothing panics while it holds the lock").retain(|_, (owner, _)| owner != node);
+        let mut routes = self.routes.write().expect("nothing panics while it holds the lock");
+        for address in addresses {
+            if routes.get(address).is_some_and(|(owner, _)| owner == node) {
+                routes.remove(address);
+            }
+        }
     }
 
     fn add(&self, node: &str, runtime: Arc<dyn Runtime>) {
@@ -110,7 +118,7 @@ pub(crate) enum News {
     /// A request of a node was answered.
     Answer(String, RequestId, Response),
     /// A node's Event was to be counted up and is not there any more.
-    EventGone(String, String),
+    EventGone(String),
 }
 
 /// A node that joins.
@@ -138,7 +146,8 @@ struct Seat {
     agent: NodeAgent,
     carrier: Carrier,
     keeper: Option<Keeper>,
-    recorder: EventRecorder,
+    /// The addresses of its pods.
+    addresses: BTreeSet<IpAddr>,
     events: EventWriter,
 }
 
@@ -149,7 +158,19 @@ pub(crate) struct NodeLoop {
     news: mpsc::UnboundedReceiver<News>,
     sender: mpsc::UnboundedSender<News>,
     feed: NodeFeed,
-    seats: BTreeMap<String, Seat>,
+    seats: BTreeMap<String, Box<Seat>>,
+    /// Changed Nodes without an agent, which may be fake ones.
+    unseated: BTreeSet<String>,
+    /// New pods of fake nodes that wait for [`UNDER_WAY_MAX`], and their order.
+    held: BTreeSet<ObjectKey>,
+    held_order: VecDeque<ObjectKey>,
+    /// The requests without an answer.
+    requests: usize,
+    /// The fake pods that began since the last tick, which sends their requests.
+    starts: usize,
+    /// One recorder serves all nodes, so that its bound holds for the process.
+    recorder: EventRecorder,
+    event_budget: EventBudget,
     /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a missing Engine only once.
     early: Vec<(String, RuntimeEvent)>,
     timers: DelayQueue<String>,
@@ -177,6 +198,13 @@ impl NodeLoop {
             sender,
             feed: NodeFeed::default(),
             seats: BTreeMap::new(),
+            unseated: BTreeSet::new(),
+            held: BTreeSet::new(),
+            held_order: VecDeque::new(),
+            requests: 0,
+            starts: 0,
+            recorder: EventRecorder::default(),
+            event_budget: EventBudget::default(),
             early: Vec::new(),
             timers: DelayQueue::default(),
             rng,
@@ -196,8 +224,8 @@ impl NodeLoop {
             }
         }
         // The pods of these nodes become unreachable.
-        for name in self.seats.keys() {
-            self.process.nodes.forget(name);
+        for (name, seat) in &self.seats {
+            self.process.nodes.forget(name, &seat.addresses);
             self.process.images.forget(name);
         }
     }
@@ -210,8 +238,13 @@ impl NodeLoop {
         let mut turns = 0;
         loop {
             if turns >= TURNS_MAX {
+                // A stream of news must not hide the changes until the watch window has lost them.
+                self.look();
                 self.tick();
                 turns = 0;
+            }
+            if self.has_room() && !(self.unseated.is_empty() && self.held_order.is_empty()) {
+                self.look();
             }
             turns += 1;
             let clock = self.process.clock;
@@ -260,37 +293,42 @@ impl NodeLoop {
 
     fn take(&mut self, news: News) {
         match news {
-            News::Join(joining) => self.join(*joining, false),
+            News::Join(joining) => {
+                let view = self.look();
+                self.join(*joining, false, &view);
+            }
             News::Runtime(node, event) if self.seats.contains_key(&node) => self.step(&node, Input::Runtime(event)),
             News::Runtime(node, event) if self.early.len() < EARLY_MAX => self.early.push((node, event)),
             News::Runtime(node, _) => tracing::debug!(node, "a runtime tells of a node that is not here"),
-            News::Answer(node, id, response) => self.step(&node, Input::Answer(id, response)),
-            News::EventGone(node, event) => {
-                if let Some(seat) = self.seats.get_mut(&node) {
-                    seat.recorder.forget(&event);
-                }
+            News::Answer(node, id, response) => {
+                self.requests = self.requests.saturating_sub(1);
+                self.step(&node, Input::Answer(id, response));
             }
+            News::EventGone(event) => self.recorder.forget(&event),
         }
     }
 
-    fn join(&mut self, joining: Joining, adopted: bool) {
-        self.look();
+    /// Seats a node. The feed must be at `view`.
+    fn join(&mut self, joining: Joining, adopted: bool, view: &View) {
         let Joining { name, agent, runtime, keeper } = joining;
         if let Carrier::Real(runtime) = &runtime {
             self.process.nodes.add(&name, Arc::clone(runtime));
         }
         let is_real = matches!(runtime, Carrier::Real(_));
         let events = EventWriter::start(Arc::clone(&self.process), self.sender.clone(), &name);
-        let seat = Seat { adopted, agent, carrier: runtime, keeper, recorder: EventRecorder::default(), events };
-        self.seats.insert(name.clone(), seat);
+        let seat = Seat { adopted, agent, carrier: runtime, keeper, addresses: BTreeSet::new(), events };
+        self.seats.insert(name.clone(), Box::new(seat));
         self.step(&name, Input::Tick);
         for (_, event) in self.early.extract_if(.., |(node, _)| *node == name).collect::<Vec<_>>() {
             self.step(&name, Input::Runtime(event));
         }
         self.step(&name, Input::HeartbeatEvery(self.heartbeat_interval));
         self.step(&name, Input::Listing);
-        let view = self.process.view();
-        for event in self.feed.add(&view, &name) {
+        for event in self.feed.add(view, &name) {
+            if let Some(pod) = pod_of(&event).filter(|_| adopted) {
+                self.held.remove(pod);
+                self.starts += 1;
+            }
             self.tell(&name, event);
         }
         if is_real {
@@ -299,8 +337,8 @@ impl NodeLoop {
         self.step(&name, Input::Synced);
     }
 
-    /// Passes the latest changes to the agents.
-    fn look(&mut self) {
+    /// Passes the latest changes to the agents, and returns their view.
+    fn look(&mut self) -> View {
         let view = self.process.view();
         self.adopt(&view);
         self.read_settings(&view);
@@ -310,10 +348,57 @@ impl NodeLoop {
             self.step(node, Input::Listing);
         }
         for (node, event) in news {
-            self.tell(&node, event);
+            if !self.holds_back(&node, &event, anew) {
+                self.tell(&node, event);
+            }
         }
         for node in &relisted {
             self.step(node, Input::Synced);
+        }
+        self.start_waiting(&view);
+        view
+    }
+
+    fn has_room(&self) -> bool {
+        self.requests + self.starts < UNDER_WAY_MAX
+    }
+
+    fn is_fake(&self, node: &str) -> bool {
+        self.seats.get(node).is_some_and(|seat| matches!(seat.carrier, Carrier::Fake(_)))
+    }
+
+    /// Whether the event is about a pod that waits for room. A listing adds none, because an agent ends the pods that it lacks.
+    fn holds_back(&mut self, node: &str, event: &WatchEvent, is_listing: bool) -> bool {
+        let Some(pod) = pod_of(event).filter(|_| self.is_fake(node)) else { return false };
+        if matches!(event, WatchEvent::Added(_)) && !is_listing {
+            if self.has_room() && self.held.is_empty() {
+                self.starts += 1;
+            } else if self.held.insert(pod.clone()) {
+                self.held_order.push_back(pod.clone());
+            }
+        }
+        self.held.contains(pod)
+    }
+
+    /// Starts waiting fake nodes and then waiting pods, while there is room. The feed must be at `view`.
+    fn start_waiting(&mut self, view: &View) {
+        while self.has_room() {
+            let Some(name) = self.unseated.pop_first() else { break };
+            let node = view.object(&ObjectKey::new(NODES, "", &name)).filter(|_| !self.seats.contains_key(&name));
+            let Some(config) = node.and_then(|node| fake_config(node)) else { continue };
+            let agent = NodeAgent::new(config, None, self.rng.fork());
+            let runtime = Carrier::Fake(FakeNode::scripted(&self.scripts));
+            self.join(Joining { name, agent, runtime, keeper: None }, true, view);
+        }
+        while self.has_room() {
+            let Some(key) = self.held_order.pop_front() else { break };
+            let waits = self.held.remove(&key);
+            let Some(pod) = view.object(&key) else { continue };
+            let node = pod.attribute("spec.nodeName");
+            if waits && self.is_fake(node) {
+                self.starts += 1;
+                self.tell(node, WatchEvent::Added(Arc::clone(pod)));
+            }
         }
     }
 
@@ -338,12 +423,13 @@ impl NodeLoop {
         }
     }
 
-    /// Gives every fake Node an agent, and removes the agents of deleted ones.
+    /// Notes the Nodes that may need a fake agent, and removes the agents of deleted ones.
     ///
     /// Only the leader does this, so each fake node has exactly one agent.
     fn adopt(&mut self, view: &View) {
         if !*self.process.standing.leads.borrow() {
             self.nodes_seen = Revision(0);
+            self.unseated.clear();
             let adopted = self.seats.iter().filter(|(_, seat)| seat.adopted).map(|(name, _)| name.clone());
             for name in adopted.collect::<Vec<_>>() {
                 self.dismiss(&name);
@@ -353,33 +439,29 @@ impl NodeLoop {
         if view.last_change(&NODES) <= self.nodes_seen {
             return;
         }
-        self.nodes_seen = view.revision();
-        let gone = |(name, seat): (&String, &Seat)| {
-            let there = view.object(&ObjectKey::new(NODES, "", name)).is_some();
-            (seat.adopted && !there).then(|| name.clone())
+        let seen = std::mem::replace(&mut self.nodes_seen, view.revision());
+        let name_of = |node: &Arc<Object>| node.key().name.to_string();
+        let names: BTreeSet<String> = match view.changes_after(&NODES, seen) {
+            Ok(changes) if seen > Revision(0) => {
+                changes.iter().filter_map(|change| change.new.as_ref().or(change.old.as_ref())).map(name_of).collect()
+            }
+            _ => view.list(&NODES, None).map(name_of).chain(self.seats.keys().cloned()).collect(),
         };
-        for name in self.seats.iter().filter_map(gone).collect::<Vec<_>>() {
-            self.dismiss(&name);
-        }
-        let new: Vec<NodeConfig> = view
-            .list(&NODES, None)
-            .filter(|node| !self.seats.contains_key(&*node.key().name))
-            .filter_map(|node| fake_config(node))
-            .collect();
-        for config in new {
-            let name = config.name.clone();
-            let agent = NodeAgent::new(config, None, self.rng.fork());
-            let joining =
-                Joining { name, agent, runtime: Carrier::Fake(FakeNode::scripted(&self.scripts)), keeper: None };
-            self.join(joining, true);
+        for name in names {
+            let there = view.object(&ObjectKey::new(NODES, "", &name)).is_some();
+            match self.seats.get(&name).map(|seat| seat.adopted) {
+                Some(true) if !there => self.dismiss(&name),
+                None if there => _ = self.unseated.insert(name),
+                _ => {}
+            }
         }
     }
 
     fn dismiss(&mut self, name: &str) {
-        self.seats.remove(name);
+        let Some(seat) = self.seats.remove(name) else { return };
         self.feed.remove(name);
         self.timers.remove(&name.to_owned());
-        self.process.nodes.forget(name);
+        self.process.nodes.forget(name, &seat.addresses);
     }
 
     fn tell(&mut self, node: &str, event: WatchEvent) {
@@ -404,6 +486,7 @@ impl NodeLoop {
     }
 
     fn tick(&mut self) {
+        self.starts = 0;
         let now = self.process.now();
         // Wakes each agent once. An agent that is due again waits until other inputs have had their turn.
         let mut due = Vec::new();
@@ -439,7 +522,10 @@ impl NodeLoop {
         let now = self.process.now();
         for output in seat.agent.step(now, input) {
             match output {
-                Output::Request(id, request) => send(&self.process, &self.sender, node, id, request),
+                Output::Request(id, request) => {
+                    self.requests += 1;
+                    send(&self.process, &self.sender, node, id, request);
+                }
                 Output::Runtime(command) => match &mut seat.carrier {
                     Carrier::Real(runtime) => runtime.command(command),
                     Carrier::Fake(fake) => fake.command(&command, now),
@@ -447,7 +533,10 @@ impl NodeLoop {
                 Output::Checkpoint(checkpoint) => keep(seat.keeper.as_ref(), checkpoint),
                 Output::Event(record) => {
                     let record = event_record(record);
-                    if let Some(write) = seat.recorder.record("kubelet", Some(node), &record, now, &mut self.rng) {
+                    if self.event_budget.allows(record.event_type, now.mono)
+                        && let Some(write) = self.recorder.record("kubelet", Some(node), &record, now, &mut self.rng)
+                    {
+                        self.event_budget.spend(record.event_type, now.mono);
                         seat.events.write(write);
                     }
                 }
@@ -462,7 +551,14 @@ impl NodeLoop {
                     // A full queue loses a heartbeat, not the node: the next comes in ten seconds.
                     let _ = self.process.brain.try_send(Message::Heartbeat(node.to_owned()));
                 }
-                Output::RouteChanged { address, pod } => self.process.nodes.route(node, address, pod),
+                Output::RouteChanged { address, pod } => {
+                    if pod.is_some() {
+                        seat.addresses.insert(address);
+                    } else {
+                        seat.addresses.remove(&address);
+                    }
+                    self.process.nodes.route(node, address, pod);
+                }
                 other => tracing::error!(?other, "an output that this driver does not know"),
             }
         }
@@ -475,6 +571,15 @@ impl NodeLoop {
             None => self.timers.remove(&node.to_owned()),
         }
     }
+}
+
+/// The key of the event's object, if that is a pod.
+fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
+    let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = event else {
+        return None;
+    };
+    let key = object.key();
+    (key.resource == PODS).then_some(key)
 }
 
 /// The configuration of a Node that is marked as fake; `None` for any other.
@@ -490,6 +595,8 @@ fn fake_config(node: &Object) -> Option<NodeConfig> {
     }
     // A fake node can claim every feature.
     let mut config = NodeConfig::new(&*node.key().name).fake();
+    config.steady_containers = true;
+    config.checkpoints = false;
     let amount = |name: &str| value["status"]["capacity"][name].as_str().and_then(|text| text.parse::<Quantity>().ok());
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
     config.capacity = Capacity {

@@ -12,7 +12,6 @@ use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::MemberRecord;
 #[cfg(target_os = "linux")]
 use coracle_network::host_network::Hands;
-use coracle_node::NodeConfig;
 use coracle_raft::MemberId;
 use coracle_store::View;
 use tokio::net::TcpListener;
@@ -24,14 +23,13 @@ use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::identity::Identity;
 use crate::member::{Member, Site};
-use crate::node::FAKE_CAPACITY;
-use crate::process::Process;
 use crate::seat::Seat;
 use crate::tls::random_token;
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, ErrorKind, http, join, settings};
 
 #[cfg(feature = "docker")]
 mod docker;
+mod fake_nodes;
 mod machine;
 pub(crate) mod node;
 #[cfg(feature = "docker")]
@@ -144,7 +142,7 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
     for id in site.members() {
         cluster.complete(id, listeners.remove(&id)).await?;
     }
-    make_fake_nodes(&site.settings, &cluster.process()).await?;
+    fake_nodes::make(&site.settings, &cluster.process()).await?;
     Ok(cluster)
 }
 
@@ -177,6 +175,7 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
         return invalid("a member has one node at most; more of them can be fake nodes");
     }
     options.limits.check().map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    options.check_pod_range().and(fake_nodes::check(options)).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
     if let Some(name) = options.name.as_deref().filter(|name| !coracle_api::selector::is_dns_subdomain(name)) {
         return invalid(&format!("{name:?} cannot be the name of a node: lower case letters, digits, '-' and '.'"));
     }
@@ -260,17 +259,6 @@ async fn take_seat(
         seat.write(directory)?;
     }
     Ok(Some(seat))
-}
-
-/// Makes the fake nodes; the loop of the member that leads finds them by their annotation, as it does Nodes that a user makes.
-async fn make_fake_nodes(options: &ClusterBuilder, process: &Process) -> Result<(), Error> {
-    for index in 0..options.fake_nodes {
-        let mut config = NodeConfig::new(format!("fake-{index}"));
-        config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
-        config.annotations.insert(coracle_node::fake::ANNOTATION.into(), "fake".into());
-        registration::register(process, &mut config, None).await?;
-    }
-    Ok(())
 }
 
 fn other_cluster(directory: &DataDirectory) -> String {

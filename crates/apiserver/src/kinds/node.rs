@@ -27,6 +27,8 @@ struct NodeStrategy;
 pub(crate) const POD_RANGES: &str = "pod-ranges";
 /// How many bits of a node's pod range are fixed.
 const POD_RANGE_PREFIX: u8 = 24;
+/// In a cluster of more nodes, a new fake Node gets its range from [`fake_ranges`], and leaves the cluster's range to real nodes.
+const FEW_NODES: usize = 64;
 /// A node is not scheduled to until its Ready condition says so.
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
@@ -160,8 +162,11 @@ impl Strategy for NodeStrategy {
         let pointers =
             if given.is_empty() { vec!["/spec/podCIDR".into(), "/spec/podCIDRs/-".into()] } else { Vec::new() };
         let owner = ObjectKey::new(resources::NODES, "", text(&object["metadata"], "name"));
+        let is_apart = given.is_empty()
+            && object["metadata"]["annotations"]["kwok.x-k8s.io/node"] == "fake"
+            && context.view.list(&resources::NODES, None).nth(few_nodes(context.options)).is_some();
         let allocate = |want| Settlement::Allocate {
-            pool: pod_ranges(context.options),
+            pool: if is_apart { fake_ranges() } else { pod_ranges(context.options) },
             owner: owner.clone(),
             want,
             write,
@@ -269,6 +274,16 @@ fn pod_ranges(options: &ServerOptions) -> Pool {
     let first = u64::from(u32::from(options.pod_network));
     let size = 1u64 << (32 - options.pod_prefix.min(POD_RANGE_PREFIX));
     Pool { name: POD_RANGES.into(), low: first, high: first + size - 1 }
+}
+
+/// [`FEW_NODES`], or a quarter of the ranges where the cluster has less room.
+fn few_nodes(options: &ServerOptions) -> usize {
+    FEW_NODES.min((1_usize << POD_RANGE_PREFIX.saturating_sub(options.pod_prefix)) / 4)
+}
+
+/// The pool of 240.0.0.0/8. RFC 1112 reserves these addresses, so a fake pod's address names no machine.
+fn fake_ranges() -> Pool {
+    Pool { name: "fake-pod-ranges".into(), low: 0xf000_0000, high: 0xf0ff_ffff }
 }
 
 /// The values of the pool that make up a range of the cluster's: one, or more for a wider one; none for any other range.

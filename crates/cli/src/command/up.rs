@@ -200,6 +200,9 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
     if let Some(address) = Network::ingress(&up.network.ingress_https, usual(443)).map_err(anyhow::Error::msg)? {
         builder = builder.ingress_https(address);
     }
+    if let Some((network, prefix)) = up.network.pod_range {
+        builder = builder.pod_range(network, prefix);
+    }
     if let Some(address) = up.network.dns {
         builder = builder.dns_address(address);
     }

@@ -1,5 +1,8 @@
 //! How much the nodes of a cluster have to give.
 
+use std::net::Ipv4Addr;
+
+use coracle_apiserver::ServerOptions;
 use coracle_node::Capacity;
 
 use crate::ClusterBuilder;
@@ -22,6 +25,41 @@ impl ClusterBuilder {
     pub fn max_pods(mut self, pods: u32) -> Self {
         self.max_pods = Some(pods);
         self
+    }
+
+    /// The range from which each node gets a /24 for its pods; 10.42.0.0/16 by default. Fake nodes need no room in it.
+    ///
+    /// The cluster does not store the range: give the same one to every member at every start.
+    #[must_use]
+    pub fn pod_range(mut self, network: Ipv4Addr, prefix: u8) -> Self {
+        self.pod_range = Some((network, prefix));
+        self
+    }
+
+    /// The API server's default options, with the chosen pod range.
+    pub(crate) fn server_defaults(&self) -> ServerOptions {
+        let usual = ServerOptions::default();
+        let (pod_network, pod_prefix) = self.pod_range.unwrap_or((usual.pod_network, usual.pod_prefix));
+        ServerOptions { pod_network, pod_prefix, ..usual }
+    }
+
+    /// Refuses an unusable pod range.
+    pub(crate) fn check_pod_range(&self) -> Result<(), String> {
+        let Some((network, prefix)) = self.pod_range else { return Ok(()) };
+        let (first, usual) = (u32::from(network), ServerOptions::default());
+        let common_bits = (first ^ u32::from(usual.service_network)).leading_zeros();
+        let why = if !(8..=20).contains(&prefix) {
+            "needs a prefix of 8 to 20 bits"
+        } else if first << prefix != 0 {
+            "does not start at its first address"
+        } else if matches!(network.octets()[0], 0 | 127 | 224..) {
+            "has reserved addresses"
+        } else if common_bits >= u32::from(prefix.min(usual.service_prefix)) {
+            "overlaps the range of Services"
+        } else {
+            return Ok(());
+        };
+        Err(format!("the pod range {network}/{prefix} {why}"))
     }
 
     /// The capacity of a real node, with `usual` as the default.

@@ -233,3 +233,18 @@ fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
         assert_eq!(in_order, (true, false), "who writes elsewhere does not wait");
     });
 }
+
+#[test]
+fn only_the_latest_writers_keep_their_files_open_until_their_pod_goes() {
+    let directory = tempfile::tempdir().unwrap();
+    let logs = LogStore::default();
+    logs.keep_in(directory.path()).unwrap();
+    for instance in 0..20 {
+        logs.started(&id(instance));
+        logs.append(&id(instance), LogStream::Stdout, b"line\n", at(1));
+    }
+    logs.ended(&id(19), false);
+    assert_eq!(lock(&logs.open).len(), OPEN_FILES_MAX - 1);
+    logs.pod_deleted(&id(0).pod);
+    assert!(lock(&logs.open).is_empty());
+}

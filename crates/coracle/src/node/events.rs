@@ -2,12 +2,14 @@
 //!
 //! The writer never blocks the node. It drops Events when the queue is full, and a failure only loses an Event.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use coracle_api::events::EventWrite;
+use coracle_api::events::{EventType, EventWrite};
 use coracle_api::resources::EVENTS;
 use coracle_api::{Method, Request, UserInfo};
+use coracle_base::Instant;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
@@ -19,6 +21,32 @@ use crate::process::Process;
 const QUEUE_MAX: usize = 1024;
 /// The writes that are under way at a time.
 const WAVE_MAX: usize = 64;
+
+/// The Events of one type that a member's nodes may write at once, and in each second after that.
+const BURST: u32 = 2_000;
+const PER_SECOND: u32 = 25;
+
+/// Sheds Events under a flood: a pod's three Events cost more than the pod. Each type has its own token bucket, so that starting pods
+/// hide no warning.
+#[derive(Debug, Default)]
+pub(super) struct EventBudget {
+    /// When each bucket is full again.
+    full_at: BTreeMap<EventType, Instant>,
+}
+
+impl EventBudget {
+    /// Whether the bucket has a token.
+    pub(super) fn allows(&self, kind: EventType, now: Instant) -> bool {
+        let refill = Duration::from_secs(1) / PER_SECOND;
+        self.full_at.get(&kind).is_none_or(|full_at| *full_at < now + refill * BURST)
+    }
+
+    /// Takes a token.
+    pub(super) fn spend(&mut self, kind: EventType, now: Instant) {
+        let full_at = self.full_at.entry(kind).or_insert(now);
+        *full_at = now.max(*full_at) + Duration::from_secs(1) / PER_SECOND;
+    }
+}
 
 /// The writer of one node.
 #[derive(Debug)]
@@ -67,7 +95,7 @@ async fn put(process: &Process, news: &mpsc::UnboundedSender<News>, node: &str, 
     if let Some(status) = process.respond(request).await.failure() {
         tracing::debug!(node, %status, "an event was not recorded");
         if let Some(name) = counted {
-            let _ = news.send(News::EventGone(node.to_owned(), name));
+            let _ = news.send(News::EventGone(name));
         }
     }
 }
@@ -102,6 +130,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_flood_of_normal_events_is_shed_and_hides_no_warning() {
+        let mut budget = EventBudget::default();
+        for (now, tokens) in [(Instant::ZERO, BURST), (Instant::ZERO + Duration::from_secs(1), PER_SECOND)] {
+            for _ in 0..tokens {
+                assert!(budget.allows(EventType::Normal, now));
+                budget.spend(EventType::Normal, now);
+            }
+            assert!(!budget.allows(EventType::Normal, now));
+            assert!(budget.allows(EventType::Warning, now));
+        }
+    }
 
     #[test]
     fn an_event_is_not_counted_before_it_is_made() {

@@ -13,7 +13,7 @@ use crate::Error;
 use crate::process::Process;
 
 /// The prefix of the ranges that the cluster gives to nodes that ask for none.
-const PREFIX: u8 = 24;
+pub(super) const PREFIX: u8 = 24;
 
 /// Makes the Node object unless it is there, and takes over the pod range that it was given.
 ///
@@ -59,6 +59,10 @@ pub(super) async fn register(
 
 /// A free range whose upper half holds this many WebAssembly pods. `None`: the default range suffices, or no range is free.
 fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Addr, u8)> {
+    // Most nodes need no look at the others.
+    if prefix_for(server.pod_prefix, pods) == Some(PREFIX) {
+        return None;
+    }
     free_range((server.pod_network.into(), server.pod_prefix), &taken(view), pods)
 }
 

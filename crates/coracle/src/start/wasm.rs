@@ -70,6 +70,7 @@ pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSen
         }
         None => (None, None),
     };
+    config.checkpoints = keeper.is_some();
     let agent = NodeAgent::new(config.clone(), checkpoint, process.fork_rng());
     Ok(Joining { name: config.name, agent, runtime: Carrier::Real(runtime), keeper })
 }

@@ -1,5 +1,6 @@
 //! Clusters under virtual time: everything runs inline on the test's runtime, and time passes when nothing is left to do.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use coracle::api::{Method, Request, UserInfo};
@@ -50,6 +51,27 @@ async fn a_deployment_on_fake_nodes_becomes_available() {
     assert!(passed < Duration::from_secs(10), "{passed:?}");
     cluster.shutdown().await;
     assert!(real.elapsed() < REAL_TIME_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_fake_nodes_than_the_pod_range_holds_give_each_pod_its_own_address() {
+    let cluster = virtual_cluster().pod_range([10, 64, 0, 0].into(), 20).fake_nodes(70).start().await.unwrap();
+    cluster.apply(&deployment("web", 300)).await.unwrap();
+    cluster.wait_for("deployment/web", "readyReplicas=300", Duration::from_mins(5)).await.unwrap();
+    let pods = pods(&cluster).await;
+    let addresses: BTreeSet<_> = pods.iter().filter_map(|pod| pod["status"]["podIP"].as_str()).collect();
+    assert_eq!(addresses.len(), 300);
+    assert_eq!(read(&cluster, "/api/v1/nodes/fake-0").await["spec"]["podCIDR"], "10.64.0.0/24");
+    assert_eq!(read(&cluster, "/api/v1/nodes/fake-5").await["spec"]["podCIDR"], "240.0.0.0/24");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ranges_that_do_not_fit_are_refused_in_one_line() {
+    let error = virtual_cluster().fake_nodes(70_000).start().await.unwrap_err();
+    assert_eq!(error.to_string(), "70000 fake nodes do not fit: the addresses of their pods suffice for 65536 nodes");
+    let error = virtual_cluster().pod_range([10, 0, 0, 0].into(), 8).start().await.unwrap_err();
+    assert_eq!(error.to_string(), "the pod range 10.0.0.0/8 overlaps the range of Services");
 }
 
 #[tokio::test(start_paused = true)]
