@@ -161,6 +161,8 @@ pub(crate) struct NodeLoop {
     seats: BTreeMap<String, Box<Seat>>,
     /// Changed Nodes without an agent, which may be fake ones.
     unseated: BTreeSet<String>,
+    /// When the fake ones among them get their next heartbeat.
+    next_beat: Instant,
     /// New pods of fake nodes that wait for [`UNDER_WAY_MAX`], and their order.
     held: BTreeSet<ObjectKey>,
     held_order: VecDeque<ObjectKey>,
@@ -199,6 +201,7 @@ impl NodeLoop {
             feed: NodeFeed::default(),
             seats: BTreeMap::new(),
             unseated: BTreeSet::new(),
+            next_beat: Instant::ZERO,
             held: BTreeSet::new(),
             held_order: VecDeque::new(),
             requests: 0,
@@ -356,7 +359,22 @@ impl NodeLoop {
             self.step(node, Input::Synced);
         }
         self.start_waiting(&view);
+        self.beat_for_unseated(&view);
         view
+    }
+
+    /// Keeps waiting fake nodes alive: a new leader may need longer than the nodes' grace to take over all their pods.
+    fn beat_for_unseated(&mut self, view: &View) {
+        let now = self.process.now().mono;
+        if !self.unseated.is_empty() && now < self.next_beat {
+            return;
+        }
+        self.next_beat = now + self.heartbeat_interval;
+        for name in &self.unseated {
+            if view.object(&ObjectKey::new(NODES, "", name)).is_some_and(|node| fake_config(node).is_some()) {
+                let _ = self.process.brain.try_send(Message::Heartbeat(name.clone()));
+            }
+        }
     }
 
     fn has_room(&self) -> bool {
