@@ -92,9 +92,27 @@ metadata:
 fn an_idle_cluster_writes_nothing() {
     let mut c = cluster();
     c.apply("service/web");
-    c.advance(mins(10));
+    // The Events of the start expire after an hour.
+    c.advance(mins(70));
     let (revision, steps) = (c.view().revision(), c.steps());
     c.advance(crate::hours(2));
     assert_eq!(c.view().revision(), revision);
     assert!(c.steps() - steps < 7200, "{} events in two idle hours", c.steps() - steps);
+}
+
+#[test]
+fn an_event_expires_an_hour_after_its_last_write() {
+    let mut c = cluster();
+    let event = |count: u32| {
+        format!(
+            "apiVersion: v1\nkind: Event\nmetadata: {{name: seen}}\ninvolvedObject: {{namespace: default}}\ncount: {count}"
+        )
+    };
+    c.apply(&event(1));
+    c.advance(mins(30));
+    c.apply(&event(2));
+    c.advance(mins(59));
+    assert!(c.get("event/seen").is_some());
+    c.advance(mins(2));
+    assert!(c.get("event/seen").is_none());
 }

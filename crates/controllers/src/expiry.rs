@@ -1,14 +1,17 @@
-//! Deletes objects whose time is over: finished Jobs after `ttlSecondsAfterFinished`, and old CertificateSigningRequests.
+//! Deletes objects whose time is over: finished Jobs after `ttlSecondsAfterFinished`, old Events and old CertificateSigningRequests.
 
 use std::time::Duration;
 
-use coracle_api::resources::{CERTIFICATE_SIGNING_REQUESTS, JOBS};
-use coracle_api::{GroupResource, ObjectKey};
+use coracle_api::resources::{CERTIFICATE_SIGNING_REQUESTS, EVENTS, JOBS};
+use coracle_api::{Fields, GroupResource, ObjectKey};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::object::{list, read, time};
+use crate::object::{list, time};
 use crate::{Action, Context, Controller, Outcome, Watch};
+
+/// How long an Event stays after its last write: the default of kube-apiserver's `--event-ttl`.
+const EVENT_TTL: Duration = Duration::from_hours(1);
 
 /// A controller that deletes each object of a resource at a time that follows from the object.
 #[derive(Debug)]
@@ -16,6 +19,8 @@ pub struct ExpiryController {
     name: &'static str,
     resource: GroupResource,
     propagation: &'static str,
+    /// The fields that `expires` reads.
+    fields: Fields,
     expires: fn(&Value) -> Option<Timestamp>,
 }
 
@@ -26,7 +31,27 @@ impl ExpiryController {
             let ttl = Duration::from_secs(job["spec"]["ttlSecondsAfterFinished"].as_u64()?);
             Some(time(&crate::job::finished(job)?["lastTransitionTime"])? + ttl)
         };
-        Self { name: "ttl-after-finished-controller", resource: JOBS, propagation: "Foreground", expires }
+        Self {
+            name: "ttl-after-finished-controller",
+            resource: JOBS,
+            propagation: "Foreground",
+            fields: Fields::All,
+            expires,
+        }
+    }
+
+    /// Deletes an Event an hour after its last write. The managed fields have that time by the server's clock.
+    pub fn of_events() -> Self {
+        const TIMES: Fields = Fields::Only(&[
+            ("creationTimestamp", Fields::All),
+            ("managedFields", Fields::Only(&[("time", Fields::All)])),
+        ]);
+        let expires = |event: &Value| {
+            let writes = list(&event["metadata"]["managedFields"]).iter().map(|entry| &entry["time"]);
+            Some(writes.chain([&event["metadata"]["creationTimestamp"]]).filter_map(time).max()? + EVENT_TTL)
+        };
+        let fields = Fields::Only(&[("metadata", TIMES)]);
+        Self { name: "event-cleaner", resource: EVENTS, propagation: "Background", fields, expires }
     }
 
     /// Deletes an issued, denied or failed CertificateSigningRequest an hour after the decision, and any other after a day.
@@ -41,7 +66,13 @@ impl ExpiryController {
                 None => time(&request["metadata"]["creationTimestamp"])? + Duration::from_hours(24),
             })
         };
-        Self { name: "certificate-cleaner", resource: CERTIFICATE_SIGNING_REQUESTS, propagation: "Background", expires }
+        Self {
+            name: "certificate-cleaner",
+            resource: CERTIFICATE_SIGNING_REQUESTS,
+            propagation: "Background",
+            fields: Fields::All,
+            expires,
+        }
     }
 }
 
@@ -55,7 +86,8 @@ impl Controller for ExpiryController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        let Some(object) = context.view.object(key) else { return Outcome::default() };
+        let value = object.fields(self.fields);
         let Some(at) = (self.expires)(&value).filter(|_| object.metadata().deletion_timestamp.is_none()) else {
             return Outcome::default();
         };

@@ -116,5 +116,6 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(ExpiryController::of_jobs()),
         Box::new(ExpiryController::of_signing_requests()),
         Box::new(VolumeAttributesClassProtection),
+        Box::new(ExpiryController::of_events()),
     ]
 }
