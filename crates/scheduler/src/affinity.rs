@@ -1,95 +1,154 @@
 //! The cluster-wide inputs for filtering and scoring one pod: topology spread, affinity and anti-affinity.
 //!
-//! Worked out once a pod, and only as far as some term or constraint asks for it.
+//! All inputs are sums over the placed pods. The first pod of a template counts them, and each later placement adjusts them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::cluster_view::{ClusterView, Node};
 use crate::filter::{matches_node_affinity, tolerates_node};
 use crate::pod_info::PodInfo;
 use crate::terms::{PodTerm, Spread};
 
-/// A topology key and a value of it: all nodes with this label are one place.
-type Place = (String, String);
+/// Sums by topology key and value: all nodes with this label are one place. A sum of zero has no entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Places(BTreeMap<String, BTreeMap<String, i64>>);
+
+impl Places {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The sum over the places that a node belongs to.
+    pub(crate) fn at(&self, node: &Node) -> i64 {
+        self.0.iter().filter_map(|(key, sums)| sums.get(node.spec.labels.get(key)?)).sum()
+    }
+
+    fn count(&mut self, term: &PodTerm, node: &Node, amount: i64) {
+        let Some(value) = node.spec.labels.get(&term.topology_key) else { return };
+        let sums = self.0.entry(term.topology_key.clone()).or_default();
+        adjust(sums, value, amount);
+        if sums.is_empty() {
+            self.0.remove(&term.topology_key);
+        }
+    }
+}
+
+fn adjust<K: Ord + Clone>(sums: &mut BTreeMap<K, i64>, key: &K, amount: i64) {
+    let sum = sums.entry(key.clone()).or_insert(0);
+    *sum += amount;
+    if *sum == 0 {
+        sums.remove(key);
+    }
+}
 
 /// How many pods that a constraint selects each place of its topology has.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SpreadCounts {
     pub(crate) counts: BTreeMap<String, i64>,
+    /// How many places have each count.
+    places: BTreeMap<i64, i64>,
 }
 
 impl SpreadCounts {
+    fn of(cluster: &ClusterView, pod: &PodInfo, constraint: &Spread) -> Self {
+        let (mut counts, mut places) = (BTreeMap::<String, i64>::new(), BTreeMap::new());
+        for node in cluster.nodes() {
+            let Some(value) = domain(pod, constraint, node) else { continue };
+            let selected = node.pods.values().filter(|other| selects(pod, constraint, other));
+            *counts.entry(value.clone()).or_insert(0) += selected.count() as i64;
+        }
+        for count in counts.values() {
+            adjust(&mut places, count, 1);
+        }
+        Self { counts, places }
+    }
+
     /// The least that any place has; zero while there are fewer places than there must be.
     pub(crate) fn least(&self, constraint: &Spread) -> i64 {
         if self.counts.len() < constraint.min_domains {
             return 0;
         }
-        self.counts.values().copied().min().unwrap_or(0)
+        self.places.first_key_value().map_or(0, |(count, _)| *count)
     }
 }
 
 /// The spread and affinities of the cluster, as they affect one pod.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Surroundings {
     /// For each of the pod's constraints, in order.
     pub(crate) spread: Vec<SpreadCounts>,
     /// Places that pods with required anti-affinity to this one keep it out of.
-    pub(crate) repelled_by_others: BTreeSet<Place>,
+    pub(crate) repelled_by_others: Places,
     /// Places with pods that this one keeps away from.
-    pub(crate) repelled: BTreeSet<Place>,
+    pub(crate) repelled: Places,
     /// For each of the pod's required terms, the places with a pod that matches.
-    pub(crate) attracted: Vec<BTreeSet<String>>,
-    /// No other pod matches, and the pod itself does: the first of a group that keeps together.
-    pub(crate) is_first_of_group: bool,
+    pub(crate) attracted: Vec<Places>,
+    /// The pod matches all its own required terms.
+    attracts_itself: bool,
     /// How much each place is preferred.
-    pub(crate) preferred: BTreeMap<Place, i64>,
+    pub(crate) preferred: Places,
 }
 
 impl Surroundings {
     pub(crate) fn of(cluster: &ClusterView, pod: &PodInfo) -> Self {
-        let mut surroundings = Self { attracted: vec![BTreeSet::new(); pod.affinity.len()], ..Self::default() };
-        surroundings.spread = pod.spread.iter().map(|constraint| count(cluster, pod, constraint)).collect();
+        let mut surroundings = Self {
+            spread: pod.spread.iter().map(|constraint| SpreadCounts::of(cluster, pod, constraint)).collect(),
+            attracted: vec![Places::default(); pod.affinity.len()],
+            attracts_itself: pod.affinity.iter().all(|term| means(cluster, term, pod)),
+            ..Self::default()
+        };
         if pod.has_pod_terms() {
             for (node, other) in cluster.placed() {
-                surroundings.weigh_other(cluster, pod, node, other);
+                surroundings.weigh(cluster, pod, node, other, 1);
+            }
+        } else {
+            for (node, other) in cluster.placed_with_terms() {
+                surroundings.weigh(cluster, pod, node, other, 1);
             }
         }
-        for (node, other) in cluster.placed_with_terms() {
-            surroundings.weigh_terms_of(cluster, pod, node, other);
-        }
-        let nobody = surroundings.attracted.iter().all(BTreeSet::is_empty);
-        surroundings.is_first_of_group = nobody && pod.affinity.iter().all(|term| means(cluster, term, pod));
         surroundings
     }
 
-    /// The pod's own terms against a pod that is there.
-    fn weigh_other(&mut self, cluster: &ClusterView, pod: &PodInfo, node: &Node, other: &PodInfo) {
-        for term in pod.anti_affinity.iter().filter(|term| means(cluster, term, other)) {
-            self.repelled.extend(place(term, node));
-        }
-        for (term, places) in pod.affinity.iter().zip(&mut self.attracted) {
-            if means(cluster, term, other) {
-                places.extend(place(term, node).map(|(_, value)| value));
-            }
-        }
-        for (weight, term) in pod.preferred_pods.iter().filter(|(_, term)| means(cluster, term, other)) {
-            if let Some(place) = place(term, node) {
-                *self.preferred.entry(place).or_insert(0) += weight;
+    /// No other pod matches, and the pod itself does: the first of a group that keeps together.
+    pub(crate) fn is_first_of_group(&self) -> bool {
+        self.attracts_itself && self.attracted.iter().all(Places::is_empty)
+    }
+
+    /// Counts another pod that came to a node (`sign` is 1) or left it (-1).
+    pub(crate) fn follow(&mut self, cluster: &ClusterView, pod: &PodInfo, node: &Node, other: &PodInfo, sign: i64) {
+        self.weigh(cluster, pod, node, other, sign);
+        for (constraint, spread) in pod.spread.iter().zip(&mut self.spread) {
+            if selects(pod, constraint, other)
+                && let Some(value) = domain(pod, constraint, node)
+                && let Some(count) = spread.counts.get_mut(value)
+            {
+                adjust(&mut spread.places, count, -1);
+                *count += sign;
+                adjust(&mut spread.places, count, 1);
             }
         }
     }
 
-    /// The terms of a pod that is there against the pod. A required affinity counts as a preference of weight 1.
-    fn weigh_terms_of(&mut self, cluster: &ClusterView, pod: &PodInfo, node: &Node, other: &PodInfo) {
+    /// Matches the terms of both pods against each other. The other's required affinity counts as a preference of weight 1.
+    fn weigh(&mut self, cluster: &ClusterView, pod: &PodInfo, node: &Node, other: &PodInfo, sign: i64) {
+        for term in pod.anti_affinity.iter().filter(|term| means(cluster, term, other)) {
+            self.repelled.count(term, node, sign);
+        }
+        for (term, places) in pod.affinity.iter().zip(&mut self.attracted) {
+            if means(cluster, term, other) {
+                places.count(term, node, sign);
+            }
+        }
+        for (weight, term) in pod.preferred_pods.iter().filter(|(_, term)| means(cluster, term, other)) {
+            self.preferred.count(term, node, sign * weight);
+        }
         for term in other.anti_affinity.iter().filter(|term| means(cluster, term, pod)) {
-            self.repelled_by_others.extend(place(term, node));
+            self.repelled_by_others.count(term, node, sign);
         }
         let required = other.affinity.iter().map(|term| (1, term));
         let preferred = other.preferred_pods.iter().map(|(weight, term)| (*weight, term));
         for (weight, term) in required.chain(preferred).filter(|(_, term)| means(cluster, term, pod)) {
-            if let Some(place) = place(term, node) {
-                *self.preferred.entry(place).or_insert(0) += weight;
-            }
+            self.preferred.count(term, node, sign * weight);
         }
     }
 }
@@ -98,21 +157,13 @@ fn means(cluster: &ClusterView, term: &PodTerm, pod: &PodInfo) -> bool {
     term.matches(&pod.key.namespace, |name| cluster.namespace_labels(name), &pod.labels)
 }
 
-fn place(term: &PodTerm, node: &Node) -> Option<Place> {
-    let value = node.spec.labels.get(&term.topology_key)?;
-    Some((term.topology_key.clone(), value.clone()))
+/// The place of a node in a constraint's topology; `None` where the constraint ignores the node.
+fn domain<'a>(pod: &PodInfo, constraint: &Spread, node: &'a Node) -> Option<&'a String> {
+    let counted = (!constraint.honors_affinity || matches_node_affinity(pod, node))
+        && (!constraint.honors_taints || tolerates_node(pod, node));
+    node.spec.labels.get(&constraint.topology_key).filter(|_| counted)
 }
 
-fn count(cluster: &ClusterView, pod: &PodInfo, constraint: &Spread) -> SpreadCounts {
-    let mut counts = BTreeMap::new();
-    for node in cluster.nodes() {
-        let counted = (!constraint.honors_affinity || matches_node_affinity(pod, node))
-            && (!constraint.honors_taints || tolerates_node(pod, node));
-        let Some(value) = node.spec.labels.get(&constraint.topology_key).filter(|_| counted) else { continue };
-        let selected = |other: &&std::sync::Arc<PodInfo>| {
-            !other.is_going && other.key.namespace == pod.key.namespace && constraint.selector.matches(&other.labels)
-        };
-        *counts.entry(value.clone()).or_insert(0) += node.pods.values().filter(selected).count() as i64;
-    }
-    SpreadCounts { counts }
+fn selects(pod: &PodInfo, constraint: &Spread, other: &PodInfo) -> bool {
+    !other.is_going && other.key.namespace == pod.key.namespace && constraint.selector.matches(&other.labels)
 }

@@ -3,12 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::{Object, ObjectKey, Quantity, Uid};
-use serde_json::Value;
+use coracle_api::{Fields, Object, ObjectKey, Quantity, Uid};
 
+use crate::affinity::Surroundings;
 use crate::pod_info::PodInfo;
 use crate::resources::Resources;
 use crate::terms::{Labels, Taint, items};
+
+/// For how many templates the surroundings are kept. Each placement adjusts all of them.
+const FOLLOWED_MAX: usize = 16;
+/// The fields to read of a node.
+const FIELDS: Fields = Fields::Only(&[
+    ("spec", Fields::All),
+    ("status", Fields::Only(&[("allocatable", Fields::All), ("declaredFeatures", Fields::All)])),
+]);
 
 /// A node's properties, without its pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,7 +31,8 @@ pub(crate) struct NodeSpec {
 }
 
 impl NodeSpec {
-    pub(crate) fn of(object: &Object, node: &Value) -> Self {
+    pub(crate) fn of(object: &Object) -> Self {
+        let node = &object.fields(FIELDS);
         let allocatable = &node["status"]["allocatable"];
         let pods_max: Quantity = allocatable["pods"].as_str().and_then(|text| text.parse().ok()).unwrap_or_default();
         Self {
@@ -80,6 +89,8 @@ impl Node {
 #[derive(Debug, Default)]
 pub(crate) struct ClusterView {
     nodes: BTreeMap<Arc<str>, Node>,
+    /// Nodes that pods name, but that do not exist.
+    absent: BTreeMap<Arc<str>, Node>,
     /// Pods by key, with their node, which may not be there (yet).
     placed: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
     /// The pods whose terms other pods must respect.
@@ -87,11 +98,57 @@ pub(crate) struct ClusterView {
     /// Pods that wait for victims to leave a node, which is kept for them.
     nominated: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
     namespaces: BTreeMap<String, Labels>,
+    /// The current surroundings of the latest templates, oldest first.
+    followed: Vec<(Arc<PodInfo>, Arc<Surroundings>)>,
+    version: u64,
 }
 
 impl ClusterView {
     pub(crate) fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
         self.nodes.values()
+    }
+
+    /// All nodes, beginning at a name and wrapping around.
+    pub(crate) fn nodes_from(&self, first: Arc<str>) -> impl Iterator<Item = &Node> {
+        let rest = self.nodes.range::<Arc<str>, _>(Arc::clone(&first)..);
+        rest.chain(self.nodes.range::<Arc<str>, _>(..first)).map(|(_, node)| node)
+    }
+
+    /// A number that rises with every change.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// The surroundings of a pod. Drop them before the next placement, which would otherwise copy them.
+    pub(crate) fn surroundings(&mut self, pod: &Arc<PodInfo>) -> Arc<Surroundings> {
+        if let Some((_, around)) = self.followed.iter().rfind(|(other, _)| other.is_like(pod)) {
+            return Arc::clone(around);
+        }
+        let around = Arc::new(Surroundings::of(self, pod));
+        if pod.has_pod_terms() || !pod.spread.is_empty() || !self.with_terms.is_empty() {
+            if self.followed.len() >= FOLLOWED_MAX {
+                self.followed.remove(0);
+            }
+            self.followed.push((Arc::clone(pod), Arc::clone(&around)));
+        }
+        around
+    }
+
+    /// Notes that a pod came to a node (`sign` is 1) or left it (-1).
+    fn moved(&mut self, other: &PodInfo, node: &str, sign: i64) {
+        self.version += 1;
+        let Some(node) = self.nodes.get(node) else { return };
+        let mut followed = std::mem::take(&mut self.followed);
+        for (pod, around) in &mut followed {
+            Arc::make_mut(around).follow(self, pod, node, other, sign);
+        }
+        self.followed = followed;
+    }
+
+    /// Notes a changed node or namespace, after which terms may mean other places and pods.
+    fn reshaped(&mut self) {
+        self.version += 1;
+        self.followed.clear();
     }
 
     pub(crate) fn node(&self, name: &str) -> Option<&Node> {
@@ -100,17 +157,8 @@ impl ClusterView {
 
     /// Whether nothing that placement looks at differs between a pod that is placed and a newer state of it.
     pub(crate) fn is_up_to_date(&self, object: &Object) -> bool {
-        let (metadata, phase) = (object.metadata(), object.attribute("status.phase"));
         self.placed.get(object.key()).is_some_and(|(node, pod)| {
-            !phase.is_empty()
-                && !matches!(phase, "Succeeded" | "Failed")
-                && **node == *object.attribute("spec.nodeName")
-                && pod.node_name == **node
-                && metadata.uid.as_ref() == Some(&pod.uid)
-                && metadata.generation == pod.generation
-                && !pod.is_resizing
-                && metadata.labels == pod.labels
-                && metadata.deletion_timestamp.is_some() == pod.is_going
+            **node == *object.attribute("spec.nodeName") && pod.node_name == **node && pod.describes(object)
         })
     }
 
@@ -120,7 +168,7 @@ impl ClusterView {
     }
 
     pub(crate) fn placed(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {
-        self.placed.values().filter_map(|(node, pod)| Some((self.nodes.get(node)?, pod)))
+        self.nodes.values().flat_map(|node| node.pods.values().map(move |pod| (node, pod)))
     }
 
     pub(crate) fn placed_with_terms(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {
@@ -133,6 +181,7 @@ impl ClusterView {
     }
 
     pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
+        self.reshaped();
         match labels {
             Some(labels) => self.namespaces.insert(name.to_owned(), labels),
             None => self.namespaces.remove(name),
@@ -141,30 +190,29 @@ impl ClusterView {
 
     /// Sets a node's properties, and returns whether they changed.
     pub(crate) fn set_node(&mut self, name: &Arc<str>, spec: NodeSpec) -> bool {
-        if let Some(node) = self.nodes.get_mut(name) {
-            let changed = node.spec != spec;
-            node.spec = spec;
-            return changed;
+        if self.nodes.get(name).is_some_and(|node| node.spec == spec) {
+            return false;
         }
-        let mut node = Node { name: Arc::clone(name), spec, ..Node::default() };
-        for (_, pod) in self.placed.values().filter(|(at, _)| at == name) {
-            node.add(pod);
-        }
-        self.nodes.insert(Arc::clone(name), node);
+        let known = self.nodes.remove(name).or_else(|| self.absent.remove(name)).unwrap_or_default();
+        self.nodes.insert(Arc::clone(name), Node { name: Arc::clone(name), spec, ..known });
+        self.reshaped();
         true
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) {
-        self.nodes.remove(name);
+        self.absent.extend(self.nodes.remove_entry(name).filter(|(_, node)| !node.pods.is_empty()));
+        self.reshaped();
     }
 
     /// Puts a pod on a node, instead of wherever it was.
     pub(crate) fn place(&mut self, pod: &Arc<PodInfo>, node: &Arc<str>) {
         self.remove(&pod.key);
         self.nominated.remove(&pod.key);
-        if let Some(node) = self.nodes.get_mut(node) {
-            node.add(pod);
+        match self.nodes.get_mut(node) {
+            Some(node) => node.add(pod),
+            None => self.absent.entry(Arc::clone(node)).or_default().add(pod),
         }
+        self.moved(pod, node, 1);
         if pod.has_pod_terms() {
             self.with_terms.insert(pod.key.clone());
         }
@@ -177,11 +225,18 @@ impl ClusterView {
         self.with_terms.remove(key);
         if let Some(node) = self.nodes.get_mut(&node) {
             node.remove(&pod);
+        } else if let Some(absent) = self.absent.get_mut(&node) {
+            absent.remove(&pod);
+            if absent.pods.is_empty() {
+                self.absent.remove(&node);
+            }
         }
+        self.moved(&pod, &node, -1);
         Some((node, pod))
     }
 
     pub(crate) fn nominate(&mut self, pod: &Arc<PodInfo>, node: Option<&Arc<str>>) {
+        self.version += 1;
         match node {
             Some(node) => self.nominated.insert(pod.key.clone(), (Arc::clone(node), Arc::clone(pod))),
             None => self.nominated.remove(&pod.key),
@@ -189,15 +244,18 @@ impl ClusterView {
     }
 
     pub(crate) fn forget_nomination(&mut self, pod: &ObjectKey) {
-        self.nominated.remove(pod);
+        self.version += u64::from(self.nominated.remove(pod).is_some());
+    }
+
+    pub(crate) fn is_nominated(&self, pod: &ObjectKey) -> bool {
+        self.nominated.contains_key(pod)
     }
 
     /// Pods of at least this priority that a node is kept for, other than the pod itself.
     pub(crate) fn nominated(&self, node: &str, pod: &PodInfo) -> impl Iterator<Item = &Arc<PodInfo>> {
-        let (key, priority) = (pod.key.clone(), pod.priority);
         self.nominated
             .values()
-            .filter(move |(at, other)| **at == *node && other.priority >= priority && other.key != key)
+            .filter(move |(at, other)| **at == *node && other.priority >= pod.priority && other.key != pod.key)
             .map(|(_, other)| other)
     }
 }

@@ -3,6 +3,8 @@
 //! An Event that happens again to the same state of an object is counted in its `series`; after the object changed it is another Event. The
 //! series is written when it begins, every half hour and at its end, not at each repetition. A [`SeriesRecorder`] returns the writes; it
 //! writes nothing and reads no clock. The rules are those of client-go's recorder (`k8s.io/client-go/tools/events`).
+//!
+//! An Event costs as much as a binding, so a flood of pods loses most of its Events. client-go also drops Events when its queue is full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +14,8 @@ use coracle_api::resources::kind_of;
 use coracle_api::{ObjectKey, Revision, Uid};
 use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
 use serde_json::{Value, json};
+
+use crate::bucket::Bucket;
 
 /// A series without a repetition for this long is over.
 const FINISHED_AFTER: Duration = Duration::from_mins(6);
@@ -59,6 +63,8 @@ pub struct SeriesRecorder {
     known: BTreeMap<Identity, Known>,
     /// When each series is over.
     ends: DelayQueue<Identity>,
+    /// A new Event takes a token of its reason, so that a flood of bindings hides no failure.
+    tokens: BTreeMap<&'static str, Bucket>,
 }
 
 impl SeriesRecorder {
@@ -74,6 +80,9 @@ impl SeriesRecorder {
         let SchedulerEvent { pod, uid, related, event_type, reason, action, .. } = event;
         let other = related.as_ref().map(|(_, uid)| uid.clone());
         let identity = (pod.clone(), uid.clone(), revision, other, *event_type, *reason, *action);
+        if !self.known.contains_key(&identity) && !self.tokens.entry(*reason).or_default().take(now.mono) {
+            return None;
+        }
         self.ends.set(identity.clone(), now.mono + FINISHED_AFTER);
         if let Some(known) = self.known.get_mut(&identity) {
             known.count += 1;
@@ -217,6 +226,18 @@ mod tests {
         assert_eq!(recorder.finish(end).iter().map(told).collect::<Vec<_>>(), ["201"]);
         assert_eq!(recorder.next_wakeup(), None);
         assert_eq!(record(&mut recorder, 2, now).as_deref(), Some("create"));
+    }
+
+    #[test]
+    fn a_flood_loses_events_of_its_own_reason_until_it_ends() {
+        let (mut recorder, mut rng, now) = (SeriesRecorder::default(), Rng::seeded(1), Now::default());
+        let mut is_written = |reason: &'static str, revision: u64, now: Now| {
+            let event = SchedulerEvent { reason, ..event("") };
+            recorder.record(("c", "i"), &event, Revision(revision), now, &mut rng).is_some()
+        };
+        assert_eq!((0..2000).filter(|revision| is_written("Scheduled", *revision, now)).count(), 1000);
+        assert!(is_written("FailedScheduling", 1, now));
+        assert!(is_written("Scheduled", 2000, now.after(Duration::from_secs(1))));
     }
 
     #[test]

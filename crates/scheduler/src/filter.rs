@@ -79,16 +79,17 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
         }
         None => Cow::Borrowed(&node.requested),
     };
-    let mut refusal = Refusal { reasons: Vec::new(), is_resolvable: true };
-    if pods + 1 > node.spec.pods_max {
-        refusal.reasons.push(reasons::TOO_MANY_PODS.to_owned());
-        refusal.is_resolvable &= node.spec.pods_max > 0;
-    }
+    let mut refusal = (pods >= node.spec.pods_max)
+        .then(|| Refusal::after(None, reasons::TOO_MANY_PODS.into(), node.spec.pods_max > 0));
     let (wants, has) = (&pod.requests, &node.spec.allocatable);
     let mut need = |name: &str, wanted: i64, all: i64, taken: i64| {
         if wanted > 0 && wanted > all.saturating_sub(taken) {
-            refusal.reasons.push(format!("Insufficient {name}"));
-            refusal.is_resolvable &= wanted <= all;
+            let reason = match name {
+                "cpu" => Cow::Borrowed("Insufficient cpu"),
+                "memory" => Cow::Borrowed("Insufficient memory"),
+                _ => Cow::Owned(format!("Insufficient {name}")),
+            };
+            refusal = Some(Refusal::after(refusal.take(), reason, wanted <= all));
         }
     };
     need("cpu", wants.milli_cpu, has.milli_cpu, taken.milli_cpu);
@@ -98,7 +99,7 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
         let of = |resources: &Resources| resources.extended.get(name).copied().unwrap_or(0);
         need(name, *wanted, of(has), of(&taken));
     }
-    (!refusal.reasons.is_empty()).then_some(refusal)
+    refusal
 }
 
 fn breaks_spread(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
@@ -118,14 +119,13 @@ fn breaks_spread(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Re
 fn breaks_pod_affinity(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
     let labels = &node.spec.labels;
     for (term, places) in pod.affinity.iter().zip(&around.attracted) {
-        let value = labels.get(&term.topology_key);
-        if !value.is_some_and(|value| places.contains(value) || around.is_first_of_group) {
+        let has_company = places.at(node) > 0 || around.is_first_of_group();
+        if !has_company || !labels.contains_key(&term.topology_key) {
             return Some(Refusal::for_good(reasons::AFFINITY));
         }
     }
-    let is_in = |(key, value): &(String, String)| labels.get(key) == Some(value);
-    if around.repelled.iter().any(is_in) {
+    if around.repelled.at(node) > 0 {
         return Some(Refusal::for_now(reasons::ANTI_AFFINITY));
     }
-    around.repelled_by_others.iter().any(is_in).then(|| Refusal::for_now(reasons::EXISTING_ANTI_AFFINITY))
+    (around.repelled_by_others.at(node) > 0).then(|| Refusal::for_now(reasons::EXISTING_ANTI_AFFINITY))
 }

@@ -12,7 +12,6 @@ use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::affinity::Surroundings;
 use crate::cluster_view::ClusterView;
 use crate::decision::Victim;
 use crate::filter::refusal;
@@ -117,8 +116,8 @@ fn victims_on(
     for other in &candidates {
         cluster.remove(&other.key);
     }
-    let fits = |cluster: &ClusterView| {
-        let around = Surroundings::of(cluster, pod);
+    let fits = |cluster: &mut ClusterView| {
+        let around = cluster.surroundings(pod);
         cluster.node(node).is_some_and(|node| refusal(cluster, pod, &around, node).is_none())
     };
     let possible = fits(cluster);

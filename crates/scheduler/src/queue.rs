@@ -1,7 +1,7 @@
 //! Pods that wait to be placed: ready by priority, resting after a failure, or put aside until something changes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
@@ -41,6 +41,8 @@ pub(crate) struct Queue {
     entries: BTreeMap<ObjectKey, Entry>,
     ready: BTreeMap<(Reverse<i64>, u64), ObjectKey>,
     timers: DelayQueue<ObjectKey>,
+    /// The pods that were taken or put aside since the last [`Self::wake_all`]. That call skips all others.
+    wakeable: BTreeSet<ObjectKey>,
     next_order: u64,
 }
 
@@ -72,6 +74,7 @@ impl Queue {
         if let Some(entry) = self.entries.remove(key) {
             self.ready.remove(&(Reverse(entry.priority), entry.order));
             self.timers.remove(key);
+            self.wakeable.remove(key);
         }
     }
 
@@ -83,6 +86,7 @@ impl Queue {
         let (_, key) = self.ready.pop_first()?;
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.place = Place::Deciding { changed: false };
+            self.wakeable.insert(key.clone());
         }
         Some(key)
     }
@@ -95,6 +99,7 @@ impl Queue {
         entry.rested_at = now + backoff(entry.failures);
         entry.place = Place::Aside;
         self.timers.set(key.clone(), now + ASIDE_MAX);
+        self.wakeable.insert(key.clone());
         if changed {
             self.wake(key, now);
         }
@@ -115,14 +120,12 @@ impl Queue {
         let Place::Deciding { changed } = entry.place else { return };
         entry.place = Place::Aside;
         self.timers.set(key.clone(), if changed { now } else { until });
+        self.wakeable.insert(key.clone());
     }
 
     /// Something changed that may help any pod.
     pub(crate) fn wake_all(&mut self, now: Instant) {
-        let waits = |entry: &Entry| matches!(entry.place, Place::Aside | Place::Deciding { .. });
-        let keys: Vec<ObjectKey> =
-            self.entries.iter().filter(|(_, entry)| waits(entry)).map(|(key, _)| key.clone()).collect();
-        for key in keys {
+        for key in std::mem::take(&mut self.wakeable) {
             self.wake(&key, now);
         }
     }

@@ -1,5 +1,6 @@
 //! Why a pod does not fit on a node, in the scheduler's words.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 pub(crate) const UNSCHEDULABLE: &str = "node(s) were unschedulable";
@@ -22,19 +23,32 @@ pub(crate) const NO_VICTIMS: &str = "No preemption victims found for incoming po
 /// Why one node does not take the pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// At least one reason.
-    pub(crate) reasons: Vec<String>,
+    /// Most refusals have one fixed reason, and allocate nothing.
+    first: Cow<'static, str>,
+    more: Vec<Cow<'static, str>>,
     /// Whether the node would take it if other pods left.
     pub(crate) is_resolvable: bool,
 }
 
 impl Refusal {
-    pub(crate) fn for_good(reason: &str) -> Self {
-        Self { reasons: vec![reason.to_owned()], is_resolvable: false }
+    pub(crate) fn for_good(reason: &'static str) -> Self {
+        Self { first: reason.into(), more: Vec::new(), is_resolvable: false }
     }
 
-    pub(crate) fn for_now(reason: &str) -> Self {
-        Self { reasons: vec![reason.to_owned()], is_resolvable: true }
+    pub(crate) fn for_now(reason: &'static str) -> Self {
+        Self { first: reason.into(), more: Vec::new(), is_resolvable: true }
+    }
+
+    /// An earlier refusal, if any, with one more reason.
+    pub(crate) fn after(earlier: Option<Self>, reason: Cow<'static, str>, is_resolvable: bool) -> Self {
+        let Some(mut refusal) = earlier else { return Self { first: reason, more: Vec::new(), is_resolvable } };
+        refusal.more.push(reason);
+        refusal.is_resolvable &= is_resolvable;
+        refusal
+    }
+
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.first).chain(&self.more).map(|reason| &**reason)
     }
 }
 

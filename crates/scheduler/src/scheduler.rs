@@ -4,6 +4,7 @@
 //! the scheduler knows of the cluster is derived from the view, and is made anew after a panic.
 
 mod reservation;
+mod search;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,24 +13,19 @@ use coracle_api::resources::{NAMESPACES, NODES, PODS};
 use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_base::{Instant, Now, Rng, caught};
 use coracle_store::{Change, Sweep, View};
-use serde_json::Value;
 
 use self::reservation::Reservation;
-use crate::affinity::Surroundings;
-use crate::cluster_view::{ClusterView, Node, NodeSpec};
+use crate::bucket::Bucket;
+use crate::cluster_view::{ClusterView, NodeSpec};
 use crate::decision::Decision;
-use crate::filter::refusal;
-use crate::pod_info::{self, PodInfo};
+use crate::pod_info::{PodInfo, Shared};
 use crate::preempt::{Preemption, preempt};
 use crate::queue::Queue;
-use crate::reasons::{self, Refusal, summary};
-use crate::score::scores;
+use crate::reasons::{self, summary};
 use crate::volumes::Volumes;
 
 /// The pods with this `schedulerName` are ours.
 const NAME: &str = "default-scheduler";
-/// The scheduler checks all nodes of a smaller cluster. In a larger one it samples, until at least this many fit.
-const SAMPLE_MIN: usize = 100;
 /// The resources that placement depends on, in the order of a resync.
 const WATCHED: [GroupResource; 3] = [NAMESPACES, NODES, PODS];
 /// How many objects of a resync are looked at in one call: it stays under a millisecond.
@@ -50,7 +46,12 @@ pub struct Scheduler {
     /// What of a resync is still to be looked at: before its end nothing is placed, because what is placed already is not known.
     sweep: Sweep,
     /// Where the next pod begins to look, so that a sample is not always of the same nodes.
-    next_node: usize,
+    next_node: Arc<str>,
+    /// A pod in a large cluster takes a token for a sample of the full size.
+    full_samples: Bucket,
+    shared: Shared,
+    /// The last pod that fitted nowhere, the cluster's version then, and the message. Its siblings need no search.
+    hopeless: Option<(Arc<PodInfo>, u64, String)>,
     /// The latest known time, for pods that are queued between calls.
     now: Instant,
 }
@@ -73,15 +74,15 @@ impl Scheduler {
             let slice = self.sweep.next(view, room);
             room -= slice.len();
             for object in slice {
-                self.take(view, object);
+                self.take(object);
             }
         }
     }
 
-    /// Takes note of a change; `view` is a state that has it.
-    pub fn observe(&mut self, view: &View, change: &Change) {
+    /// Takes note of a change.
+    pub fn observe(&mut self, _view: &View, change: &Change) {
         match (&change.old, &change.new) {
-            (_, Some(new)) => self.take(view, new),
+            (_, Some(new)) => self.take(new),
             (Some(old), None) => self.lose(old.key()),
             (None, None) => {}
         }
@@ -116,6 +117,7 @@ impl Scheduler {
             tracing::error!(pod = %pod.key, panic, "the scheduler panicked on a pod, and puts it aside");
             self.assumed.remove(&pod.key);
             self.cluster = ClusterView::default();
+            self.hopeless = None;
             for (pod, node) in self.assumed.values() {
                 self.cluster.place(pod, node);
             }
@@ -149,13 +151,12 @@ impl Scheduler {
         if self.sweep.is_over() { self.queue.next_wakeup() } else { Some(Instant::ZERO) }
     }
 
-    fn take(&mut self, view: &View, object: &Arc<Object>) {
+    fn take(&mut self, object: &Arc<Object>) {
         let resource = &object.key().resource;
         if *resource == PODS {
             self.take_pod(object);
         } else if *resource == NODES {
-            let Some(value) = view.decode::<Value>(object) else { return };
-            let Some(spec) = read(object, || Some(NodeSpec::of(object, &value))) else { return };
+            let Some(spec) = read(object, || Some(NodeSpec::of(object))) else { return };
             if self.cluster.set_node(&object.key().name, spec) {
                 self.queue.wake_all(self.now);
             }
@@ -172,7 +173,8 @@ impl Scheduler {
             // Most changes of a placed pod are of its status, and not worth decoding.
             return;
         }
-        let pod = read(object, || PodInfo::of(object, &object.fields(pod_info::FIELDS)));
+        let bound = self.assumed.get(key).and_then(|(assumed, _)| assumed.bound_as(object));
+        let pod = bound.or_else(|| read(object, || PodInfo::of(object, &mut self.shared)));
         let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else { return self.lose(key) };
         if !pod.node_name.is_empty() {
             self.release(key);
@@ -247,6 +249,15 @@ impl Scheduler {
         if nodes == 0 {
             return self.refuse(pod, reasons::NO_NODES.to_owned());
         }
+        let is_ordinary = pod.claims.is_empty() && pod.nominated_node.is_empty() && !self.cluster.is_nominated(&key);
+        if is_ordinary
+            && let Some((other, version, message)) = &self.hopeless
+            && *version == self.cluster.version()
+            && other.is_like(pod)
+        {
+            let message = message.clone();
+            return self.refuse(pod, message);
+        }
         let taken = |volume: &ObjectKey| self.reserved.values().any(|other| other.writing.contains(volume));
         let volumes = match Volumes::of(view, &self.cluster, pod, &taken) {
             Ok(volumes) => volumes,
@@ -272,7 +283,7 @@ impl Scheduler {
         if let Some(sentence) = volumes.absence(&self.cluster) {
             return self.refuse(pod, sentence);
         }
-        let reasons = refusals.iter().flat_map(|(_, refusal)| &refusal.reasons).map(String::as_str);
+        let reasons = refusals.iter().flat_map(|(_, refusal)| refusal.reasons());
         let mut message = summary(refusals.len(), reasons);
         let (nominated, victims) = match preempt(view, &mut self.cluster, pod, &refusals) {
             Preemption::Room { node, victims } => {
@@ -281,36 +292,15 @@ impl Scheduler {
             }
             Preemption::Hopeless(why) => {
                 message = format!("{message} {why}");
+                if is_ordinary {
+                    self.hopeless = Some((Arc::clone(pod), self.cluster.version(), message.clone()));
+                }
                 // It keeps the node that it was promised while the victims go.
                 (Some(pod.nominated_node.clone()).filter(|node| !node.is_empty()), Vec::new())
             }
         };
         self.queue.put_aside(&key, self.now);
         Decision::Unschedulable { pod: key, uid, message, nominated, victims }
-    }
-
-    /// The best node, or why each of them does not do.
-    fn find(&mut self, pod: &PodInfo, volumes: &Volumes, rng: &mut Rng) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
-        let around = Surroundings::of(&self.cluster, pod);
-        let cluster = &self.cluster;
-        let total = cluster.nodes().len();
-        let enough = sample(total);
-        let start = self.next_node % total.max(1);
-        let (mut fit, mut refusals): (Vec<&Node>, Vec<(Arc<str>, Refusal)>) = (Vec::new(), Vec::new());
-        let mut looked_at = 0;
-        for node in cluster.nodes().skip(start).chain(cluster.nodes().take(start)) {
-            looked_at += 1;
-            match volumes.refusal(node).or_else(|| refusal(cluster, pod, &around, node)) {
-                None => fit.push(node),
-                Some(refusal) => refusals.push((Arc::clone(&node.name), refusal)),
-            }
-            if fit.len() >= enough {
-                break;
-            }
-        }
-        let best = best(pod, &around, &fit, rng);
-        self.next_node = (start + looked_at) % total.max(1);
-        best.ok_or(refusals)
     }
 }
 
@@ -320,28 +310,6 @@ fn read<T>(object: &Object, read: impl FnOnce() -> Option<T>) -> Option<T> {
         tracing::error!(key = %object.key(), panic, "the scheduler cannot read an object, and goes on without it");
         None
     })
-}
-
-/// The node of the highest score; of several, any.
-fn best(pod: &PodInfo, around: &Surroundings, fit: &[&Node], rng: &mut Rng) -> Option<Arc<str>> {
-    if let [only] = fit {
-        return Some(Arc::clone(&only.name));
-    }
-    let scores = scores(pod, around, fit);
-    let highest = scores.iter().max()?;
-    let top: Vec<&&Node> =
-        fit.iter().zip(&scores).filter(|(_, score)| *score == highest).map(|(node, _)| node).collect();
-    let chosen = top[rng.below(top.len() as u64) as usize];
-    Some(Arc::clone(&chosen.name))
-}
-
-/// How many nodes that fit are enough: all of a small cluster, down to a twentieth of a large one.
-fn sample(nodes: usize) -> usize {
-    if nodes < SAMPLE_MIN {
-        return nodes;
-    }
-    let percent = 50_usize.saturating_sub(nodes / 125).max(5);
-    (nodes * percent / 100).max(SAMPLE_MIN)
 }
 
 #[cfg(test)]

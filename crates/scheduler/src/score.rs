@@ -40,9 +40,16 @@ pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> V
         add(SPREAD, fewest(siblings(pod, nodes)));
     }
     if !around.preferred.is_empty() {
-        add(POD_AFFINITY, between(nodes.iter().map(|node| company(around, node)).collect()));
+        add(POD_AFFINITY, between(nodes.iter().map(|node| around.preferred.at(node)).collect()));
     }
     totals
+}
+
+/// Whether a manifest prefers some nodes for this pod.
+pub(crate) fn has_preferences(pod: &PodInfo, around: &Surroundings) -> bool {
+    !pod.preferred_nodes.is_empty()
+        || !around.preferred.is_empty()
+        || pod.spread.iter().any(|constraint| !constraint.required)
 }
 
 fn least_allocated(pod: &PodInfo, node: &Node) -> i64 {
@@ -55,8 +62,7 @@ fn least_allocated(pod: &PodInfo, node: &Node) -> i64 {
         free(all.milli_cpu, node.weighed.milli_cpu, pod.weights.milli_cpu),
         free(all.memory, node.weighed.memory, pod.weights.memory),
     ];
-    let known: Vec<i64> = parts.into_iter().flatten().collect();
-    if known.is_empty() { 0 } else { known.iter().sum::<i64>() / known.len() as i64 }
+    parts.iter().flatten().sum::<i64>() / parts.iter().flatten().count().max(1) as i64
 }
 
 fn balanced(pod: &PodInfo, node: &Node) -> i64 {
@@ -66,7 +72,8 @@ fn balanced(pod: &PodInfo, node: &Node) -> i64 {
     ((1.0 - (cpu - memory).abs() / 2.0) * MAX as f64) as i64
 }
 
-fn untolerated(pod: &PodInfo, node: &Node) -> i64 {
+/// How many taints with the effect `PreferNoSchedule` the pod does not tolerate.
+pub(crate) fn untolerated(pod: &PodInfo, node: &Node) -> i64 {
     let soft = node.spec.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
     soft.filter(|taint| !pod.tolerations.iter().any(|toleration| toleration.tolerates(taint))).count() as i64
 }
@@ -110,11 +117,6 @@ fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
         }
     }
     sums
-}
-
-fn company(around: &Surroundings, node: &Node) -> i64 {
-    let is_in = |(key, value): &(String, String)| node.spec.labels.get(key) == Some(value);
-    around.preferred.iter().filter(|(place, _)| is_in(place)).map(|(_, weight)| weight).sum()
 }
 
 /// The most gets 100, none gets 0.

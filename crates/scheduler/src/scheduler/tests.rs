@@ -3,9 +3,10 @@ use std::time::Duration;
 use coracle_api::{Attributes, canonical_json};
 use coracle_base::Timestamp;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
+use crate::affinity::Surroundings;
 
 /// A store and a scheduler that sees its changes; decisions are carried out at once.
 struct Cluster {
@@ -456,4 +457,74 @@ fn requests_beyond_all_bounds_fit_nowhere_and_leave_room_to_count() {
     c.pod("by-hand", json!({"nodeName": "a", "containers": [{"name": "c", "resources": resources}]}));
     c.pod("more", json!({"priority": 9, "containers": [{"name": "c", "resources": resources}]}));
     assert!(c.schedule()[0].starts_with("more: 0/1 nodes are available: 1 Insufficient cpu, 1 Insufficient memory."));
+}
+
+#[test]
+fn a_flood_fills_a_large_cluster_evenly_and_still_follows_preferences() {
+    let mut c = Cluster::new();
+    let shunned = json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
+    let roomy = json!({"status": {"allocatable": {"pods": "110", "cpu": "32", "memory": "32Gi"}}});
+    for n in 0..40 {
+        c.node(&format!("shunned-{n}"), shunned.clone());
+    }
+    for n in 0..150 {
+        c.node(&format!("roomy-{n}"), roomy.clone());
+    }
+    for n in 0..1500 {
+        c.pod(&format!("p{n}"), json!({}));
+    }
+    c.schedule();
+    for node in c.scheduler.cluster.nodes() {
+        let expected = if node.name.starts_with("roomy") { 8..=12 } else { 0..=0 };
+        assert!(expected.contains(&node.pods.len()), "{} has {} pods", node.name, node.pods.len());
+    }
+}
+
+#[test]
+fn equal_pods_share_their_template_and_labels() {
+    let mut c = Cluster::new();
+    c.node("a", json!({}));
+    c.pod("one", json!({}));
+    c.pod("two", json!({}));
+    c.schedule();
+    let pods: Vec<_> = c.scheduler.cluster.placed().map(|(_, pod)| pod).collect();
+    assert!(Arc::ptr_eq(&pods[0].template, &pods[1].template) && Arc::ptr_eq(&pods[0].labels, &pods[1].labels));
+}
+
+#[test]
+fn adjusted_surroundings_equal_those_counted_anew() {
+    let mut c = Cluster::new();
+    for (name, zone) in [("a", "1"), ("b", "1"), ("c", "2")] {
+        c.node(name, json!({"metadata": {"labels": {"zone": zone}}}));
+    }
+    let by = |key: &str| json!({"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": key});
+    let spec = json!({"topologySpreadConstraints": [by("zone")], "affinity": {"podAntiAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": [by("kubernetes.io/hostname")],
+        "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 5, "podAffinityTerm": by("zone")}],
+    }}});
+    for name in ["one", "two", "three"] {
+        c.pod(name, spec.clone());
+    }
+    let pod = Arc::clone(&c.scheduler.pods[&pod_key("one")]);
+    let check = |c: &mut Cluster| {
+        let adjusted = c.scheduler.cluster.surroundings(&pod);
+        assert_eq!(*adjusted, Surroundings::of(&c.scheduler.cluster, &pod));
+    };
+    c.schedule();
+    check(&mut c);
+    c.delete("two");
+    check(&mut c);
+    c.node("b", json!({"metadata": {"labels": {"zone": "3"}}}));
+    check(&mut c);
+}
+
+#[test]
+fn a_node_that_comes_back_still_has_its_pods() {
+    let mut c = Cluster::new();
+    c.cpu("early", "4", json!({"nodeName": "a"}));
+    c.node("a", json!({}));
+    c.write(Write::Delete { key: ObjectKey::new(NODES, "", "a") });
+    c.node("a", json!({}));
+    c.pod("p", json!({}));
+    assert!(c.schedule()[0].contains("Insufficient cpu"));
 }

@@ -1,0 +1,78 @@
+//! The search for a pod's node: among all nodes of a small cluster, and in a rotating sample of a large one.
+
+use std::sync::Arc;
+
+use coracle_base::Rng;
+
+use super::Scheduler;
+use crate::affinity::Surroundings;
+use crate::cluster_view::Node;
+use crate::filter::refusal;
+use crate::pod_info::PodInfo;
+use crate::reasons::Refusal;
+use crate::score::{has_preferences, scores, untolerated};
+use crate::volumes::Volumes;
+
+/// The scheduler checks all nodes of a cluster up to this size. In a larger one it samples, until at least this many fit.
+const SAMPLE_MIN: usize = 100;
+/// The sample during a flood, for pods without preferences. So many pods reach every node through the rotation alone.
+const SAMPLE_IN_FLOOD: usize = 16;
+
+impl Scheduler {
+    /// The best node, or why each of them does not do.
+    pub(super) fn find(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        volumes: &Volumes,
+        rng: &mut Rng,
+    ) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
+        let around = self.cluster.surroundings(pod);
+        let cluster = &self.cluster;
+        let check = |node: &Node| volumes.refusal(node).or_else(|| refusal(cluster, pod, &around, node));
+        if let Some(node) = pod.only_node.as_deref().and_then(|name| cluster.node(name))
+            && check(node).is_none()
+        {
+            return Ok(Arc::clone(&node.name));
+        }
+        let total = cluster.nodes().len();
+        let hurries = total > SAMPLE_MIN && !has_preferences(pod, &around) && !self.full_samples.take(self.now);
+        let (enough, mut untainted) = (sample(total), 0);
+        let (mut fit, mut refused) = (Vec::new(), Vec::new());
+        for node in cluster.nodes_from(Arc::clone(&self.next_node)) {
+            if fit.len() >= enough || (hurries && untainted >= SAMPLE_IN_FLOOD) {
+                self.next_node = Arc::clone(&node.name);
+                break;
+            }
+            if let Some(why) = check(node) {
+                refused.push((node, why));
+            } else {
+                untainted += usize::from(untolerated(pod, node) == 0);
+                fit.push(node);
+            }
+        }
+        best(pod, &around, &fit, rng)
+            .ok_or_else(|| refused.into_iter().map(|(node, why)| (Arc::clone(&node.name), why)).collect())
+    }
+}
+
+/// The node of the highest score; of several, any.
+fn best(pod: &PodInfo, around: &Surroundings, fit: &[&Node], rng: &mut Rng) -> Option<Arc<str>> {
+    if let [only] = fit {
+        return Some(Arc::clone(&only.name));
+    }
+    let scores = scores(pod, around, fit);
+    let highest = scores.iter().max()?;
+    let top: Vec<&&Node> =
+        fit.iter().zip(&scores).filter(|(_, score)| *score == highest).map(|(node, _)| node).collect();
+    let chosen = top[rng.below(top.len() as u64) as usize];
+    Some(Arc::clone(&chosen.name))
+}
+
+/// How many nodes that fit are enough: all of a small cluster, down to a twentieth of a large one.
+fn sample(nodes: usize) -> usize {
+    if nodes < SAMPLE_MIN {
+        return nodes;
+    }
+    let percent = 50_usize.saturating_sub(nodes / 125).max(5);
+    (nodes * percent / 100).max(SAMPLE_MIN)
+}
