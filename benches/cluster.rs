@@ -4,13 +4,14 @@
 //! members-failover), network (or network-proxy, network-dns, network-services), containers (or containers-start, containers-many,
 //! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero); all of them without an argument.
 //! The part languages (or one example, as in languages-python) measures a given binary, and runs only when it is named.
+//! The part scale runs only as the first argument, and has options of its own.
 //! Times are real, on this machine as it is now: the figures of a busy one are worse, the CPU times less so.
 
 use std::process::ExitCode;
 
 use coracle_benches::{
     Report, access, client, containers, cpu, definitions, deletions, deployment, jobs, languages, lists, members,
-    network, scheduling, start, tunnel, wasm, writes,
+    network, scale, scheduling, start, tunnel, wasm, writes,
 };
 
 /// The one of the binary `coracle`.
@@ -25,6 +26,7 @@ fn main() -> ExitCode {
         Some(tunnel::SENDER) => tunnel::send(),
         Some(tunnel::READER) => tunnel::read(&arguments[1..]),
         Some(wasm::ARGUMENT) => wasm::main(),
+        Some(scale::ARGUMENT) => scale::main(&arguments[1..]),
         _ => run(&arguments),
     };
     match result {

@@ -14,6 +14,7 @@ pub mod languages;
 pub mod lists;
 pub mod members;
 pub mod network;
+pub mod scale;
 pub mod scheduling;
 pub mod start;
 pub mod tunnel;

@@ -15,7 +15,7 @@ use crate::{Report, Target};
 const COUNT: usize = 5_000;
 const RUNS: usize = 15;
 const JSON: &str = "application/json";
-const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+pub(crate) const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 /// As JSON, as a Table, and with a label selector that selects nothing.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {

@@ -153,13 +153,13 @@ impl Member {
         Ok(Self { name, directory: directory.to_owned(), child, started, extras: extras.clone() })
     }
 
-    fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
     /// Starts it again; it has caught up when this returns.
-    fn start_again(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn start_again(&mut self) -> anyhow::Result<()> {
         *self = Self::start(&self.directory.clone(), self.started.address, None, &self.extras.clone())?;
         Ok(())
     }
@@ -290,7 +290,7 @@ pub(crate) async fn joined(directory: &Path, extras: &[Extras]) -> anyhow::Resul
 }
 
 /// The place of the leader among the members that run.
-async fn leader(members: &[Member]) -> anyhow::Result<usize> {
+pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
         for member in members {
@@ -351,24 +351,7 @@ async fn catch_up(report: &mut Report, members: &mut [Member]) -> anyhow::Result
 async fn failover(report: &mut Report, members: &mut [Member]) -> anyhow::Result<()> {
     let mut times = Vec::new();
     for kill in 0..KILLS {
-        let lost = leader(members).await?;
-        let asked = (lost + 1) % members.len();
-        let api = members[asked].api();
-        let mut connection = api.connect().await?;
-        connection.create(&format!("before-{kill}")).await?;
-        let started = Instant::now();
-        members[lost].kill();
-        for attempt in 0.. {
-            ensure!(started.elapsed() < PATIENCE, "nobody leads after {kill} kills");
-            let name = format!("after-{kill}-{attempt}");
-            let written = tokio::time::timeout(Duration::from_secs(2), connection.create(&name)).await;
-            match written {
-                Ok(Ok(())) => break,
-                _ => connection = api.connect().await?,
-            }
-        }
-        times.push(started.elapsed());
-        members[lost].start_again()?;
+        times.push(kill_leader(members, kill).await?);
     }
     let measured = Measured::new(0.0, times);
     let count = members[0].api().json("GET", &format!("{CONFIG_MAPS}?limit=1"), &Value::Null).await?;
@@ -377,6 +360,29 @@ async fn failover(report: &mut Report, members: &mut [Member]) -> anyhow::Result
     report.time("a leader is killed, the next write is answered: half within", measured.quantile(0.5), Target::None);
     report.time("  99 % within", measured.quantile(0.99), Target::AtMost(500.0));
     Ok(())
+}
+
+/// Kills the leader and starts it again. Returns the time from its end to the next answered write.
+pub(crate) async fn kill_leader(members: &mut [Member], kill: usize) -> anyhow::Result<Duration> {
+    let lost = leader(members).await?;
+    let asked = (lost + 1) % members.len();
+    let api = members[asked].api();
+    let mut connection = api.connect().await?;
+    connection.create(&format!("before-{kill}")).await?;
+    let started = Instant::now();
+    members[lost].kill();
+    for attempt in 0.. {
+        ensure!(started.elapsed() < PATIENCE, "nobody leads after {kill} kills");
+        let name = format!("after-{kill}-{attempt}");
+        let written = tokio::time::timeout(Duration::from_secs(2), connection.create(&name)).await;
+        match written {
+            Ok(Ok(())) => break,
+            _ => connection = api.connect().await?,
+        }
+    }
+    let time = started.elapsed();
+    members[lost].start_again()?;
+    Ok(time)
 }
 
 pub(crate) fn free_address() -> anyhow::Result<SocketAddr> {

@@ -14,7 +14,9 @@ use crate::{Report, Target};
 const NODES: usize = 100;
 const PENDING: usize = 3_000;
 /// The scheduler's longest back-off: after it every pod waits for nothing but a node.
-const RESTED: Duration = Duration::from_secs(11);
+pub(crate) const RESTED: Duration = Duration::from_secs(11);
+/// A label with one value on all nodes without agents.
+pub(crate) const SITE: &str = "example.com/site";
 
 /// 3,000 pods select a label that no node has, until all hundred get it; Events and fsync included.
 ///
@@ -53,17 +55,17 @@ async fn place(cluster: &Cluster, report: &mut Report, title: &str, target: Targ
 }
 
 /// A Node without an agent, which stays Ready for its grace period.
-async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Result<()> {
+pub(crate) async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Result<()> {
     let name = format!("fake-{number}");
     let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});
     let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady"});
-    let node = json!({"kind": "Node", "apiVersion": "v1", "metadata": {"name": name}});
+    let node = json!({"kind": "Node", "apiVersion": "v1", "metadata": {"name": name, "labels": {SITE: "one"}}});
     send(cluster, Request::new(Method::Post, "/api/v1/nodes", UserInfo::default()).json(node)).await?;
     let status = json!({"status": {"capacity": room, "allocatable": room, "conditions": [ready]}});
     patch(cluster, format!("/api/v1/nodes/{name}/status"), &status).await
 }
 
-async fn patch(cluster: &Cluster, path: String, change: &Value) -> anyhow::Result<()> {
+pub(crate) async fn patch(cluster: &Cluster, path: String, change: &Value) -> anyhow::Result<()> {
     let request = Request::new(Method::Patch, path, UserInfo::default());
     send(cluster, request.content_type("application/merge-patch+json").json(change.clone())).await.map(drop)
 }

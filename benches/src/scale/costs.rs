@@ -1,0 +1,85 @@
+//! The memory and the processor time of one pod.
+
+use std::time::Duration;
+
+use coracle::Cluster;
+
+use super::Size;
+use super::fleet::{Fleet, IMAGE, cpu, resident, until_quiet};
+use crate::wasm::SLEEPS;
+use crate::{Report, Target};
+
+/// The allocator returns freed pages after a delay.
+const SETTLED: Duration = Duration::from_secs(5);
+
+/// One Deployment on fake nodes. The memory includes the pods' share of their nodes.
+pub(super) async fn fake(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
+    let before = resident()?;
+    let (_cluster, mut fleet) = Fleet::start(Cluster::builder().nodes(0).fake_nodes(nodes)).await?;
+    let without_pods = resident()?;
+    let each = cost(&mut fleet, pods).await?.div_f64(pods as f64);
+    report.time(
+        &format!("processor time for each pod of a Deployment of {pods}, until Ready"),
+        each,
+        Target::AtMost(1.0),
+    );
+    let after = resident_when_idle().await?;
+    let since = |before: f64| (after - before) / 1e3 / pods as f64;
+    report.figure(
+        "resident memory for each idle fake pod, everything counted",
+        since(before),
+        "KB",
+        Target::AtMost(25.0),
+    );
+    report.figure(&format!("  without the empty cluster of {nodes} nodes"), since(without_pods), "KB", Target::None);
+    Ok(())
+}
+
+/// Sleeping guests on one node, as in `wasm-density`.
+pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let builder = Cluster::builder().data_dir(directory.path()).image(IMAGE, SLEEPS.as_bytes());
+    let (cluster, mut fleet) = Fleet::start(builder.node_capacity(64_000, 64 << 30, u32::try_from(pods)?)).await?;
+    // Each guest folder takes a file descriptor, and the machine may not allow two for every pod.
+    fleet.has_tokens = false;
+    // The first pod compiles the image.
+    fleet.grow(1).await?;
+    let before = resident()?;
+    fleet.grow(pods).await?;
+    let each = (resident_when_idle().await? - before) / 1e3 / (pods - 1) as f64;
+    report.figure(
+        &format!("resident memory for each of {pods} idle WebAssembly pods"),
+        each,
+        "KB",
+        Target::AtMost(90.0),
+    );
+    cluster.shutdown().await;
+    Ok(())
+}
+
+/// The last thousand pods against the first thousand.
+pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
+    let step = (pods / 2).min(1000);
+    let (_cluster, mut fleet) = Fleet::start(Cluster::builder().nodes(0).fake_nodes(nodes)).await?;
+    let first = cost(&mut fleet, step).await?;
+    report.time(&format!("processor time for the first {step} pods on {nodes} nodes"), first, Target::None);
+    fleet.grow(pods - step).await?;
+    until_quiet().await?;
+    let last = cost(&mut fleet, pods).await?;
+    report.time(&format!("  for the last {step} of {pods}"), last, Target::None);
+    report.figure("  ratio", last.div_duration_f64(first), "", Target::AtMost(1.3));
+    Ok(())
+}
+
+/// The processor time that the growth to this many Ready pods takes.
+async fn cost(fleet: &mut Fleet, pods: usize) -> anyhow::Result<Duration> {
+    let before = cpu()?;
+    fleet.grow(pods).await?;
+    Ok(cpu()?.saturating_sub(before))
+}
+
+async fn resident_when_idle() -> anyhow::Result<f64> {
+    until_quiet().await?;
+    tokio::time::sleep(SETTLED).await;
+    resident()
+}
