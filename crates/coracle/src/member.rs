@@ -14,7 +14,7 @@ use coracle_base::Rng;
 use coracle_disk::{BackupSource, DataDirectory, MemoryDisk, Wal};
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions};
 use coracle_network::DataPlane;
-use coracle_network::dialer::Turns;
+use coracle_network::dialer::{Addresses, Turns};
 use coracle_network::dns::Upstream;
 #[cfg(target_os = "linux")]
 use coracle_network::host_network::Hands;
@@ -231,6 +231,7 @@ impl Member {
                 pods: Arc::new(Ways { nodes: Arc::clone(&site.nodes), peers: Arc::clone(&site.peers) }),
                 api: Arc::new(ApiServer { process: process.clone(), clock: site.clock, rng: Arc::clone(&rng) }),
                 turns: Turns::default(),
+                addresses: Addresses::default(),
                 traffic: Arc::clone(&site.traffic),
                 scaler: Scaler::default(),
                 upstream: Upstream::new(site.settings.dns_upstreams.clone(), service_range),

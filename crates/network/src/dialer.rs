@@ -22,6 +22,7 @@ use crate::dns;
 use crate::scale_to_zero::{self, Hold};
 use crate::traffic::Open;
 
+mod addresses;
 mod datagrams;
 mod endpoints;
 mod guests;
@@ -31,6 +32,7 @@ mod names;
 mod policy;
 mod turns;
 
+pub use addresses::Addresses;
 pub(crate) use datagrams::{DATAGRAM_MAX, dial_datagrams, read_datagram, still_takes, write_datagram};
 use endpoints::{Candidates, Unroutable};
 pub(crate) use endpoints::{
@@ -155,7 +157,7 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
     };
     match endpoints::service_at(&view, to.ip()) {
         Some(key) => service(key, Via::Inside(plane.node.clone())),
-        None => match endpoints::service_outside(&view, to.ip(), to.port(), protocol) {
+        None => match endpoints::service_outside(&plane.addresses, &view, to.ip(), to.port(), protocol) {
             Some(key) => service(key, Via::Anyhow),
             None => Meant::Address(to, end.clone()),
         },
@@ -168,12 +170,6 @@ pub(crate) async fn dial_meant(plane: &Arc<DataPlane>, meant: &Meant) -> Result<
         Meant::Service(port) => dial_service(plane, port.clone()).await,
         Meant::Address(to, from) => dial_address(plane, from, *to, Protocol::Tcp, source(plane, from)).await,
     }
-}
-
-/// Whether an address is an external one of a service.
-pub(crate) fn is_external(view: &View, address: IpAddr) -> bool {
-    let has = |service: &Service| service.outer_addresses().any(|outer| outer == address);
-    view.list(&SERVICES, None).any(|object| view.decode(object).is_some_and(|service| has(&service)))
 }
 
 /// Opens a connection for a guest of a pod.
@@ -194,7 +190,7 @@ pub async fn dial_from_pod(plane: &Arc<DataPlane>, from: &Uid, to: &Destination)
         Name::Address(address) if address.is_loopback() => own_port(plane, &view, from, port).await,
         Name::Address(address) => match endpoints::service_at(&view, address) {
             Some(key) => dial_service(plane, service(key)).await,
-            None => match endpoints::service_outside(&view, address, port, Protocol::Tcp) {
+            None => match endpoints::service_outside(&plane.addresses, &view, address, port, Protocol::Tcp) {
                 Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
                 None => dial_address(plane, &end, (address, port).into(), Protocol::Tcp, source(plane, &end)).await,
             },
@@ -408,7 +404,11 @@ pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
         return End::Pod(pod);
     }
     // The host's own traffic into the cluster's ranges may have a source address in them.
-    if plane.is_in_cluster(address) || policy::is_node(view, address) { End::Node } else { End::Address(address) }
+    if plane.is_in_cluster(address) || plane.addresses.is_node(view, address) {
+        End::Node
+    } else {
+        End::Address(address)
+    }
 }
 
 /// The source address that the other end sees. A node has several addresses, so it reports none.

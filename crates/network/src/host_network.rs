@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{NODES, SERVICES};
-use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
@@ -258,6 +258,12 @@ fn changes(view: &View) -> ([Revision; 2], [Revision; 3]) {
     ([view.last_change(&NODES), view.last_change(&SERVICES)], fences::changes(view))
 }
 
+/// The fields that place a node's containers. Whole nodes of a large cluster would flush the cache of typed values.
+const PLACE: Fields = Fields::Only(&[
+    ("spec", Fields::Only(&[("podCIDR", Fields::All)])),
+    ("status", Fields::Only(&[("addresses", Fields::All), ("nodeInfo", Fields::Only(&[("bootID", Fields::All)]))])),
+]);
+
 type Known = BTreeMap<(Ipv4Addr, u16), (u16, DropGuard)>;
 
 fn plan(plane: &DataPlane, view: &View, (tcp, udp): (u16, u16), known: &Known) -> Plan {
@@ -294,10 +300,10 @@ fn bridges(view: &View, own: &str) -> Vec<Range> {
             addresses.find(|address| address["type"] == "InternalIP").map(|address| address["address"].clone());
         Some((boot, address))
     };
-    let here = view.object(&ObjectKey::new(NODES, "", own)).and_then(|node| host(&*view.decode::<Value>(node)?));
+    let here = view.object(&ObjectKey::new(NODES, "", own)).and_then(|node| host(&node.fields(PLACE)));
     let mut bridges: Vec<Range> = view
         .list(&NODES, None)
-        .filter_map(|node| Some((&*node.key().name == own, view.decode::<Value>(node)?)))
+        .map(|node| (&*node.key().name == own, node.fields(PLACE)))
         .filter(|(is_own, node)| *is_own || (here.is_some() && host(node) == here))
         .filter_map(|(_, node)| Range::parse(node["spec"]["podCIDR"].as_str()?))
         .map(Range::lower_half)
@@ -310,13 +316,6 @@ fn bridges(view: &View, own: &str) -> Vec<Range> {
 fn own_bridge(view: &View, node: &str) -> Option<Range> {
     let node = view.object(&ObjectKey::new(NODES, "", node))?.value(None);
     Range::parse(node["spec"]["podCIDR"].as_str()?).map(Range::lower_half)
-}
-
-/// Whether an address is the host's own among containers of some node.
-fn is_gateway(view: &View, address: IpAddr) -> bool {
-    let nodes = view.list(&NODES, None).filter_map(|node| view.decode::<Value>(node));
-    let ranges = nodes.filter_map(|node| Range::parse(node["spec"]["podCIDR"].as_str()?));
-    ranges.map(|range| IpAddr::V4(range.gateway())).any(|gateway| gateway == address)
 }
 
 /// The external addresses of services with their TCP ports. Addresses of load balancers are the nodes' own, where ports are opened.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
-use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
@@ -172,8 +172,10 @@ impl Ingresses {
                 self.reporter.report(&record).await;
             }
             self.told = faults;
+            let is_served = self.open.values().any(Option::is_some);
+            let served_at = if is_served { addresses(view) } else { Vec::new() };
             for key in &ingresses {
-                self.write_status(view, key).await;
+                self.write_status(view, key, &served_at).await;
             }
         }
     }
@@ -219,10 +221,8 @@ impl Ingresses {
     }
 
     /// Says in an Ingress's status where it is served: at every node that is Ready.
-    async fn write_status(&self, view: &View, key: &ObjectKey) {
+    async fn write_status(&self, view: &View, key: &ObjectKey, ingress: &[Value]) {
         let Some(object) = view.object(key) else { return };
-        let is_served = self.open.values().any(Option::is_some);
-        let ingress: Vec<Value> = if is_served { addresses(view) } else { Vec::new() };
         let value = object.value(None);
         let before = value["status"]["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
         if before == ingress {
@@ -241,11 +241,15 @@ impl Ingresses {
 
 /// The addresses of the nodes that are Ready, those outside where any has one.
 fn addresses(view: &View) -> Vec<Value> {
-    let nodes: Vec<Value> = view.list(&NODES, None).map(|node| node.value(None)).collect();
+    const MARKS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    let nodes: Vec<Value> = view
+        .list(&NODES, None)
+        .filter(|node| node.fields(MARKS)["metadata"]["annotations"][coracle_node::fake::ANNOTATION].is_null())
+        .map(|node| node.value(None))
+        .collect();
     let is_ready = |node: &&Value| {
         let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-        let fake = &node["metadata"]["annotations"][coracle_node::fake::ANNOTATION];
-        fake.is_null() && conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
     };
     let of_type = |wanted: &str| -> BTreeSet<String> {
         let all = nodes.iter().filter(is_ready).flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Range;
-use crate::dialer::{PodPort, Turns};
+use crate::dialer::{Addresses, PodPort, Turns};
 use crate::dns::Upstream;
 use crate::scale_to_zero::Scaler;
 use crate::traffic::Traffic;
@@ -39,6 +39,8 @@ pub struct DataPlane {
     pub api: Arc<dyn Api>,
     /// The order in which endpoints of Services are tried.
     pub turns: Turns,
+    /// Services and nodes by their addresses.
+    pub addresses: Addresses,
     /// The counters of connections to Services.
     pub traffic: Arc<Traffic>,
     /// The held connections, and the Deployments that they start.

@@ -46,7 +46,8 @@ pub(crate) fn view_of(objects: &[Value]) -> View {
         let meta = &object["metadata"];
         let key = ObjectKey::new(resource(&text(&object["kind"])), &text(&meta["namespace"]), &text(&meta["name"]));
         let attribute = |field: &str| (format!("spec.{field}"), text(&object["spec"][field]));
-        let attributes = Attributes::from([attribute("clusterIP"), attribute("nodeName")]);
+        let address = ("status.podIP".to_owned(), text(&object["status"]["podIP"]));
+        let attributes = Attributes::from([attribute("clusterIP"), attribute("nodeName"), address]);
         Write::Put { key, body: canonical_json(object).into(), attributes }
     };
     let transaction = Transaction { writes: objects.iter().map(put).collect(), ..Transaction::default() };
@@ -85,6 +86,7 @@ pub(crate) fn plane(view: View, pods: impl Pods + 'static, api_address: Option<S
         pods: Arc::new(pods),
         api: Arc::new(Refusing),
         turns: crate::dialer::Turns::default(),
+        addresses: crate::dialer::Addresses::default(),
         traffic: Arc::default(),
         scaler: crate::scale_to_zero::Scaler::default(),
         upstream: crate::dns::Upstream::new(Vec::new(), range(43)),

@@ -10,7 +10,7 @@ use coracle_store::View;
 use serde::Deserialize;
 
 use super::guests::is_reachable;
-use super::{PodPort, Protocol, ServicePort, Via, WhileEnding};
+use super::{Addresses, PodPort, Protocol, ServicePort, Via, WhileEnding};
 use crate::dns::names::dash;
 
 /// How long a client stays with a pod where its service does not say: three hours, Kubernetes' default.
@@ -280,16 +280,18 @@ pub(crate) fn service_at(view: &View, address: IpAddr) -> Option<ObjectKey> {
 }
 
 /// The service that an address from outside leads to at a port.
-pub(super) fn service_outside(view: &View, address: IpAddr, port: u16, protocol: Protocol) -> Option<ObjectKey> {
+pub(super) fn service_outside(
+    addresses: &Addresses,
+    view: &View,
+    address: IpAddr,
+    port: u16,
+    protocol: Protocol,
+) -> Option<ObjectKey> {
     let leads = |service: &Service| {
         let mut ports = service.spec.ports.iter().flatten();
-        service.outer_addresses().any(|outer| outer == address)
-            && ports.any(|spec| spec.port == Some(port) && spec.protocol() == Some(protocol))
+        ports.any(|spec| spec.port == Some(port) && spec.protocol() == Some(protocol))
     };
-    let mut services = view.list(&SERVICES, None);
-    services
-        .find(|object| view.decode(object).is_some_and(|service| leads(&service)))
-        .map(|object| object.key().clone())
+    addresses.services(view, address).into_iter().find(|key| service(view, key).is_some_and(|service| leads(&service)))
 }
 
 /// The address of a service; a headless one has none.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use coracle_api::resources::{NAMESPACES, NETWORK_POLICIES, NODES, PODS};
+use coracle_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS};
 use coracle_api::{LabelSelector, Object, ObjectKey, Uid};
 use coracle_store::View;
 use serde::Deserialize;
@@ -276,9 +276,13 @@ pub(crate) fn openings(view: &View, pod: &Arc<Object>, direction: &str) -> Optio
 fn open(view: &View, rule: &Rule, namespace: &str, target: Option<&Seen<'_>>, openings: &mut Vec<Opening>) {
     let asked = Asked { view, target: None, port: 0, protocol: Protocol::Tcp };
     let selectors: Vec<&Peer> = rule.from.iter().flatten().collect();
-    let is_meant = |pod: &Seen<'_>| selectors.iter().any(|peer| asked.is_selected_by(peer, namespace, pod.object));
-    let pods: Vec<Seen<'_>> =
-        if selectors.is_empty() { Vec::new() } else { with_addresses(view).filter(is_meant).collect() };
+    let is_meant = |pod: &&Arc<Object>| selectors.iter().any(|peer| asked.is_selected_by(peer, namespace, pod));
+    let pods: Vec<Seen<'_>> = if selectors.iter().all(|peer| peer.ip_block.is_some()) {
+        Vec::new()
+    } else {
+        let within = selectors.iter().all(|peer| peer.namespace_selector.is_none()).then_some(namespace);
+        view.list(&PODS, within).filter(is_meant).filter_map(|pod| with_address(view, pod)).collect()
+    };
     let blocks = selectors.iter().filter_map(|peer| peer.ip_block.as_ref());
     let blocks = blocks.map(|block| (block.cidr.clone(), block.except.clone().unwrap_or_default())).collect();
     let address = |pod: &Seen<'_>| pod.address().and_then(|address| address.to_string().parse::<Ipv4Addr>().ok());
@@ -311,13 +315,11 @@ fn open(view: &View, rule: &Rule, namespace: &str, target: Option<&Seen<'_>>, op
     }
 }
 
-/// The pods that have an address of their own.
-fn with_addresses(view: &View) -> impl Iterator<Item = Seen<'_>> {
-    let all = view.list(&PODS, None).filter_map(|object| Some(Seen { object, value: view.decode::<Value>(object)? }));
-    all.filter(|pod| {
-        let ended = matches!(pod.value["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-        !ended && pod.value["spec"]["hostNetwork"] != true && pod.address().is_some()
-    })
+/// Decodes a pod; `None` unless it has an address of its own.
+fn with_address<'a>(view: &View, object: &'a Arc<Object>) -> Option<Seen<'a>> {
+    let pod = Seen { object, value: view.decode::<Value>(object)? };
+    let ended = matches!(pod.value["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+    (!ended && pod.value["spec"]["hostNetwork"] != true && pod.address().is_some()).then_some(pod)
 }
 
 /// The pods with an address of their own in one of these ranges.
@@ -325,7 +327,10 @@ pub(crate) fn pods_in<'a>(
     view: &'a View,
     is_in: impl Fn(IpAddr) -> bool + 'a,
 ) -> impl Iterator<Item = (&'a Arc<Object>, IpAddr)> {
-    with_addresses(view).filter_map(move |pod| Some((pod.object, pod.address().filter(|address| is_in(*address))?)))
+    view.list(&PODS, None).filter_map(move |pod| {
+        let address = pod.attribute("status.podIP").parse::<IpAddr>().ok().filter(|address| is_in(*address))?;
+        with_address(view, pod).map(|_| (pod, address))
+    })
 }
 
 /// The policies that are about a pod.
@@ -350,17 +355,6 @@ pub(crate) fn is_within(range: &str, address: IpAddr) -> bool {
         (IpAddr::V6(network), IpAddr::V6(address)) => kept(network.into(), 128) == kept(address.into(), 128),
         _ => false,
     }
-}
-
-/// Whether an address is a node's own.
-pub(crate) fn is_node(view: &View, address: IpAddr) -> bool {
-    let text = address.to_string();
-    let has = |node: &Arc<Object>| {
-        let value = view.decode::<Value>(node);
-        let addresses = value.as_ref().and_then(|value| value["status"]["addresses"].as_array());
-        addresses.is_some_and(|addresses| addresses.iter().any(|address| address["address"] == text.as_str()))
-    };
-    address.is_loopback() || view.list(&NODES, None).any(has)
 }
 
 #[cfg(test)]

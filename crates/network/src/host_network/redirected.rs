@@ -150,14 +150,14 @@ async fn take(plane: Arc<DataPlane>, socket: Arc<UdpSocket>, to: SocketAddr, clo
 
 /// Whether this process answers for an address: this port leads nowhere else.
 fn may_enter(plane: &DataPlane, to: IpAddr) -> bool {
-    plane.is_in_cluster(to) || dialer::is_external(&plane.view(), to)
+    plane.is_in_cluster(to) || !plane.addresses.services(&plane.view(), to).is_empty()
 }
 
 /// Whether a packet is for the DNS: its Service, or port 53 of the host's address among containers.
 fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
     to.port() == dns::PORT && {
         let view = plane.view();
-        dialer::service_at(&view, to.ip()) == Some(dns::service()) || super::is_gateway(&view, to.ip())
+        dialer::service_at(&view, to.ip()) == Some(dns::service()) || plane.addresses.is_gateway(&view, to.ip())
     }
 }
 

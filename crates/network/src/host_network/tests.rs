@@ -21,7 +21,8 @@ fn containers_of_all_nodes_that_booted_with_this_one_are_reached_without_us() {
     assert_eq!(text("a"), ["10.42.0.0/25", "10.42.1.0/25"]);
     assert_eq!(text("c"), ["10.42.2.0/25"]);
     assert_eq!(text("new"), ["10.42.3.0/25"], "who has not said anything is alone");
-    assert!(is_gateway(&view, "10.42.2.1".parse().unwrap()) && !is_gateway(&view, "10.42.2.2".parse().unwrap()));
+    let is_gateway = |address: &str| crate::dialer::Addresses::default().is_gateway(&view, address.parse().unwrap());
+    assert!(is_gateway("10.42.2.1") && !is_gateway("10.42.2.2"));
 }
 
 #[test]

@@ -1,0 +1,137 @@
+//! Services and nodes by their addresses. A connection asks here, and pays only for the changes since the last one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+
+use coracle_api::resources::{NODES, SERVICES};
+use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision};
+use coracle_store::View;
+
+use super::Service;
+
+/// A member's indexes of the addresses that the store does not index.
+#[derive(Debug, Default)]
+pub struct Addresses {
+    services: Mutex<Index>,
+    nodes: Mutex<Index>,
+    #[cfg(target_os = "linux")]
+    gateways: Mutex<Index>,
+}
+
+impl Addresses {
+    /// The Services that have this external or load balancer address, in key order.
+    pub(crate) fn services(&self, view: &View, address: IpAddr) -> Vec<ObjectKey> {
+        let mut index = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+        index.follow(view, &SERVICES, |object| {
+            let Ok(service) = object.decode::<Service>() else { return Vec::new() };
+            service.outer_addresses().collect()
+        });
+        index.owners.get(&address).into_iter().flatten().cloned().collect()
+    }
+
+    /// Whether an address is the host's own among the containers of some node.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn is_gateway(&self, view: &View, address: IpAddr) -> bool {
+        const FIELDS: Fields = Fields::Only(&[("spec", Fields::All)]);
+        let mut index = self.gateways.lock().unwrap_or_else(PoisonError::into_inner);
+        index.follow(view, &NODES, |node| {
+            let range = node.fields(FIELDS)["spec"]["podCIDR"].as_str().and_then(crate::Range::parse);
+            range.map(|range| IpAddr::V4(range.gateway())).into_iter().collect()
+        });
+        index.owners.contains_key(&address)
+    }
+
+    /// Whether an address is a node's own.
+    pub(crate) fn is_node(&self, view: &View, address: IpAddr) -> bool {
+        const FIELDS: Fields = Fields::Only(&[("status", Fields::Only(&[("addresses", Fields::All)]))]);
+        if address.is_loopback() {
+            return true;
+        }
+        let mut index = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        index.follow(view, &NODES, |object| {
+            let node = object.fields(FIELDS);
+            let entries = node["status"]["addresses"].as_array().into_iter().flatten();
+            entries.filter_map(|entry| entry["address"].as_str()?.parse::<IpAddr>().ok()).collect()
+        });
+        index.owners.contains_key(&address)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    /// The revision that `owners` is complete for.
+    seen: Option<Revision>,
+    owners: BTreeMap<IpAddr, BTreeSet<ObjectKey>>,
+}
+
+impl Index {
+    /// Catches up with a view. The holder of an older view gets the newer answer.
+    fn follow(&mut self, view: &View, resource: &GroupResource, addresses_of: fn(&Object) -> Vec<IpAddr>) {
+        if self.seen.is_some_and(|seen| seen >= view.last_change(resource)) {
+            return;
+        }
+        if let Some(changes) = self.seen.take().and_then(|seen| view.changes_after(resource, seen).ok()) {
+            for change in changes {
+                if let Some(old) = &change.old {
+                    self.remove(old.key(), addresses_of(old));
+                }
+                if let Some(new) = &change.new {
+                    self.insert(new.key(), addresses_of(new));
+                }
+            }
+        } else {
+            self.owners.clear();
+            for object in view.list(resource, None) {
+                self.insert(object.key(), addresses_of(object));
+            }
+        }
+        self.seen = Some(view.revision());
+    }
+
+    fn insert(&mut self, owner: &ObjectKey, addresses: Vec<IpAddr>) {
+        for address in addresses {
+            self.owners.entry(address).or_default().insert(owner.clone());
+        }
+    }
+
+    fn remove(&mut self, owner: &ObjectKey, addresses: Vec<IpAddr>) {
+        for address in addresses {
+            if self.owners.get_mut(&address).is_some_and(|owners| owners.remove(owner) && owners.is_empty()) {
+                self.owners.remove(&address);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::{Attributes, canonical_json};
+    use coracle_base::Timestamp;
+    use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_address_is_a_nodes_until_its_last_node_moves_or_goes() {
+        let (mut store, addresses) = (Store::new(StoreOptions::default()), Addresses::default());
+        let mut after = |write: Write| {
+            let transaction = Transaction { writes: vec![write], ..Transaction::default() };
+            store.apply(1, &Entry { time: Timestamp::EPOCH, transactions: vec![transaction] }).remove(0).unwrap();
+            ["192.0.2.1", "192.0.2.2"].map(|address| addresses.is_node(&store.view(), address.parse().unwrap()))
+        };
+        let put = |name: &str, address: &str| {
+            let node = json!({"metadata": {"name": name}, "status": {"addresses": [{"address": address}]}});
+            Write::Put {
+                key: ObjectKey::new(NODES, "", name),
+                body: canonical_json(&node).into(),
+                attributes: Attributes::new(),
+            }
+        };
+        assert_eq!(after(put("a", "192.0.2.1")), [true, false]);
+        assert_eq!(after(put("b", "192.0.2.1")), [true, false]);
+        assert_eq!(after(put("a", "192.0.2.2")), [true, true]);
+        assert_eq!(after(Write::Delete { key: ObjectKey::new(NODES, "", "b") }), [false, true]);
+    }
+}
