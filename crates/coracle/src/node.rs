@@ -387,6 +387,14 @@ impl NodeLoop {
             return;
         };
         let resource = object.key().resource.clone();
+        // A fake node falls silent without its annotation, so that a test can let it die.
+        if resource == NODES && self.seats.get(node).is_some_and(|seat| seat.adopted) && fake_config(object).is_none() {
+            let view = self.process.view();
+            // The annotation may be back already.
+            if view.object(object.key()).is_none_or(|latest| fake_config(latest).is_none()) {
+                return self.dismiss(node);
+            }
+        }
         let now = self.process.now();
         match self.seats.get_mut(node).map(|seat| &mut seat.carrier).filter(|_| resource == PODS) {
             Some(Carrier::Real(_)) => {

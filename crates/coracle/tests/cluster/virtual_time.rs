@@ -114,6 +114,19 @@ async fn fake_nodes_run_what_a_chart_has_beside_its_servers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fake_node_is_silent_while_it_lacks_its_annotation() {
+    let cluster = virtual_cluster().fake_nodes(2).start().await.unwrap();
+    cluster.wait_for("node/fake-0", "Ready", Duration::from_mins(1)).await.unwrap();
+    for (mark, condition) in [(Value::Null, "Ready=Unknown"), (json!("fake"), "Ready")] {
+        let request = Request::new(Method::Patch, "/api/v1/nodes/fake-0", UserInfo::default())
+            .content_type("application/merge-patch+json")
+            .json(json!({"metadata": {"annotations": {"kwok.x-k8s.io/node": mark}}}));
+        assert!(cluster.request(request).await.is_success());
+        cluster.wait_for("node/fake-0", condition, Duration::from_mins(2)).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pod_is_ready_when_its_probe_says_so() {
     let script = Script::ready_after(Duration::from_secs(42));
     let cluster = virtual_cluster().fake_nodes(1).script("example.com/slow:1", script).start().await.unwrap();
