@@ -63,6 +63,8 @@ struct Index {
     /// The revision that `owners` is complete for.
     seen: Option<Revision>,
     owners: BTreeMap<IpAddr, BTreeSet<ObjectKey>>,
+    /// The reverse of `owners`, so that a removal decodes nothing.
+    owned: BTreeMap<ObjectKey, Vec<IpAddr>>,
 }
 
 impl Index {
@@ -74,14 +76,14 @@ impl Index {
         if let Some(changes) = self.seen.take().and_then(|seen| view.changes_after(resource, seen).ok()) {
             for change in changes {
                 if let Some(old) = &change.old {
-                    self.remove(old.key(), addresses_of(old));
+                    self.remove(old.key());
                 }
                 if let Some(new) = &change.new {
                     self.insert(new.key(), addresses_of(new));
                 }
             }
         } else {
-            self.owners.clear();
+            *self = Self::default();
             for object in view.list(resource, None) {
                 self.insert(object.key(), addresses_of(object));
             }
@@ -92,11 +94,12 @@ impl Index {
     fn insert(&mut self, owner: &ObjectKey, addresses: Vec<IpAddr>) {
         for address in addresses {
             self.owners.entry(address).or_default().insert(owner.clone());
+            self.owned.entry(owner.clone()).or_default().push(address);
         }
     }
 
-    fn remove(&mut self, owner: &ObjectKey, addresses: Vec<IpAddr>) {
-        for address in addresses {
+    fn remove(&mut self, owner: &ObjectKey) {
+        for address in self.owned.remove(owner).unwrap_or_default() {
             if self.owners.get_mut(&address).is_some_and(|owners| owners.remove(owner) && owners.is_empty()) {
                 self.owners.remove(&address);
             }
