@@ -147,7 +147,7 @@ impl Leader {
     /// Takes note of a change.
     pub(crate) fn observe(&mut self, view: &View, change: &Change) {
         self.manager.observe(view, change);
-        self.scheduler.observe(view, change);
+        self.scheduler.observe(change);
     }
 
     /// A node's agent is alive.
