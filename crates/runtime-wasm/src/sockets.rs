@@ -13,7 +13,7 @@ mod wasi2;
 mod wasi3;
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
@@ -80,6 +80,14 @@ impl Family {
     /// Whether an address is of this kind.
     fn has(self, address: IpAddr) -> bool {
         address.is_ipv6() == (self == Self::V6)
+    }
+
+    /// Whether a socket of this kind may bind or connect to an address. WASI allows only unicast, and no IPv4-mapped IPv6 address.
+    fn admits(self, address: IpAddr) -> bool {
+        self.has(address)
+            && address.to_canonical() == address
+            && !address.is_multicast()
+            && address != Ipv4Addr::BROADCAST
     }
 
     /// An address as a socket of this kind tells it.

@@ -66,12 +66,15 @@ impl Arrivals {
     }
 }
 
+/// The connections that wait for a listener.
+type Backlog = Arc<Mutex<mpsc::Receiver<Arrived>>>;
+
 /// The queue of a socket that listens.
 #[derive(Debug)]
 pub(crate) struct Accepting {
     net: GuestNetwork,
     family: Family,
-    queue: mpsc::Receiver<Arrived>,
+    queue: Backlog,
     /// The connection that a readiness check has taken from the queue.
     ahead: Option<Arrived>,
 }
@@ -80,7 +83,8 @@ impl Accepting {
     /// Ready when there is a connection to accept.
     pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.ahead.is_none() {
-            match ready!(self.queue.poll_recv(cx)) {
+            let next = self.queue.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(cx);
+            match ready!(next) {
                 Some(arrived) => self.ahead = Some(arrived),
                 // The socket is gone, so no caller will poll again.
                 None => return Poll::Pending,
@@ -142,7 +146,11 @@ pub(crate) struct TcpSocket {
 enum State {
     New,
     Bound(Bound),
-    Listening(Bound),
+    /// The socket shares the backlog, because it still listens after a WASI 0.3 guest has dropped the stream of connections.
+    Listening {
+        bound: Bound,
+        _backlog: Backlog,
+    },
     Connecting(Connecting),
     Connected(Connected),
     /// A connection was not to be had.
@@ -193,10 +201,10 @@ impl TcpSocket {
         if !matches!(self.state, State::New) {
             return Err(Fault::InvalidState);
         }
-        if !self.family.has(at.ip()) || at.ip().is_multicast() {
+        if !self.family.admits(at.ip()) {
             return Err(Fault::InvalidArgument);
         }
-        let sides = sides(&self.net.pod, at.ip().to_canonical()).ok_or(Fault::NotBindable)?;
+        let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
         let arrivals = Arc::new(Arrivals { queue: Mutex::default(), memory: Arc::clone(&self.net.memory) });
         let holder = Holder::Stream(Arc::clone(&arrivals));
         let claim =
@@ -220,7 +228,7 @@ impl TcpSocket {
     }
 
     pub(crate) fn is_listening(&self) -> bool {
-        matches!(self.state, State::Listening(_))
+        matches!(self.state, State::Listening { .. })
     }
 
     /// How many connections may wait; a hint, as for any socket.
@@ -234,7 +242,7 @@ impl TcpSocket {
                 Ok(())
             }
             // A listening socket keeps its backlog.
-            State::Listening(_) => Ok(()),
+            State::Listening { .. } => Ok(()),
             _ => Err(Fault::InvalidState),
         }
     }
@@ -245,10 +253,11 @@ impl TcpSocket {
             State::Bound(bound) => {
                 let (sender, queue) = mpsc::channel(self.backlog);
                 *bound.arrivals.queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
-                if !bound.at.ip().to_canonical().is_loopback() {
+                if !bound.at.ip().is_loopback() {
                     self.net.platform.listens_on(bound.at.port());
                 }
-                self.state = State::Listening(bound);
+                let queue = Arc::new(Mutex::new(queue));
+                self.state = State::Listening { bound, _backlog: Arc::clone(&queue) };
                 Ok(Accepting { net: self.net.clone(), family: self.family, queue, ahead: None })
             }
             other => {
@@ -263,7 +272,7 @@ impl TcpSocket {
         if !matches!(self.state, State::New | State::Bound(_)) {
             return Err(Fault::InvalidState);
         }
-        if !is_remote(to) || !self.family.has(to.ip()) {
+        if !is_remote(to) || !self.family.admits(to.ip()) {
             return Err(Fault::InvalidArgument);
         }
         // More than the container may have: that ends the guest, before anything is opened.
@@ -272,7 +281,7 @@ impl TcpSocket {
             State::Bound(bound) => (bound.claim.port, Some(bound.claim)),
             _ => (self.net.pod.ephemeral(), None),
         };
-        let dial = SocketAddr::new(to.ip().to_canonical(), to.port());
+        let dial = SocketAddr::new(to.ip(), to.port());
         let side = self.net.pod.side(dial.ip());
         let at = SocketAddr::new(self.net.pod.address_at(side.unwrap_or(Side::Own), dial.is_ipv6()), port);
         let dialing = self.dial(dial, side, at);
@@ -335,7 +344,7 @@ impl TcpSocket {
 
     pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
         let at = match &self.state {
-            State::Bound(bound) | State::Listening(bound) => bound.at,
+            State::Bound(bound) | State::Listening { bound, .. } => bound.at,
             State::Connecting(connecting) => connecting.at,
             State::Connected(connected) => connected.at,
             State::New | State::Failed(_) => return Err(Fault::InvalidState),

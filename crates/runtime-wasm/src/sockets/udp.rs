@@ -262,6 +262,7 @@ impl Port {
     /// Sends a datagram without any guarantee of delivery.
     pub(crate) fn send(&self, bytes: Bytes, to: SocketAddr) -> Result<(), Fault> {
         let Claimed { claim, mailbox, family } = &*self.0;
+        // A socket at `[::]` sees its IPv4 clients as mapped addresses, and must be able to answer them.
         if !is_remote(to) || !family.has(to.ip()) {
             return Err(Fault::InvalidArgument);
         }
@@ -305,10 +306,10 @@ impl UdpSocket {
         if self.bound.is_some() {
             return Err(Fault::InvalidState);
         }
-        if !self.family.has(at.ip()) || at.ip().is_multicast() {
+        if !self.family.admits(at.ip()) {
             return Err(Fault::InvalidArgument);
         }
-        let sides = sides(&self.net.pod, at.ip().to_canonical()).ok_or(Fault::NotBindable)?;
+        let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
         let (mailbox, waiting) = Mailbox::new(self.net.clone());
         let holder = Holder::Datagrams(Arc::clone(&mailbox));
         let claim =
@@ -334,7 +335,7 @@ impl UdpSocket {
     /// Talks to one peer only from now on, or to any peer.
     pub(crate) fn connect(&mut self, remote: Option<SocketAddr>) -> Result<(), Fault> {
         if let Some(remote) = remote
-            && (!is_remote(remote) || !self.family.has(remote.ip()))
+            && (!is_remote(remote) || !self.family.admits(remote.ip()))
         {
             return Err(Fault::InvalidArgument);
         }
@@ -355,7 +356,7 @@ impl UdpSocket {
     pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
         let bound = self.bound.as_ref().ok_or(Fault::InvalidState)?;
         // A connected socket has the address that the peer sees.
-        let ip = match self.remote.map(|remote| remote.ip().to_canonical()) {
+        let ip = match self.remote.map(|remote| remote.ip()) {
             Some(remote) if bound.at.ip().is_unspecified() => {
                 let side = self.net.pod.side(remote).unwrap_or(Side::Own);
                 self.net.pod.address_at(side, remote.is_ipv6())

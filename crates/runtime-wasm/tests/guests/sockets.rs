@@ -202,3 +202,21 @@ fn a_pod_has_a_thousand_sockets_and_no_more() {
     assert_eq!(said, "1024 sockets, then true\n");
     assert!(run(&world, POD, "after", &["lookup", "other.test"]).contains("10.42.0.6"));
 }
+
+#[test]
+fn a_socket_neither_binds_nor_connects_to_a_mapped_or_broadcast_address() {
+    let world = world();
+    for (kind, at) in [("mapped", "[::ffff:127.0.0.1]:7000"), ("broadcast", "255.255.255.255:7000")] {
+        for args in [&["ask", at, "hi"][..], &["serve", at], &["udp-serve", at]] {
+            assert_eq!(run(&world, POD, &format!("{kind}-{}", args[0]), args), "error InvalidInput\n", "{args:?}");
+        }
+    }
+}
+
+#[test]
+fn a_socket_at_the_ipv6_wildcard_answers_the_datagrams_of_an_ipv4_client() {
+    let world = world();
+    serving(&world, OTHER_POD, "main", &["udp-serve", "[::]:7000"]);
+    let said = run(&world, POD, "client", &["udp-ask", "other.test:7000", "hi"]);
+    assert_eq!(said, "heard \"hi\", 2 bytes, from ::ffff:10.42.0.5:6000\n");
+}

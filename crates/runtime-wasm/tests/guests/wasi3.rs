@@ -174,6 +174,12 @@ fn the_limits_of_a_command_hold() {
 }
 
 #[test]
+fn a_socket_listens_on_without_its_stream_of_connections() {
+    let (_, said) = run(&world(), "main", &["never-accept"], Limits::default());
+    assert_eq!(said, "Ok(())\n");
+}
+
+#[test]
 fn sockets_are_the_pods() {
     let world = world();
     let server = start(&world, OTHER_POD, "main", &["serve", "7000"], Limits::default());

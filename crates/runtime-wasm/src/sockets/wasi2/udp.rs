@@ -121,7 +121,7 @@ impl udp::HostUdpSocket for Sockets<'_> {
         let (inbox, port) = (socket.inbox()?, socket.port()?);
         socket.connect(remote_address.map(SocketAddr::from))?;
         let (to, family) = (socket.remote(), socket.family);
-        let only = to.map(|to| SocketAddr::new(to.ip().to_canonical(), to.port()));
+        let only = to.map(|to| SocketAddr::new(to.ip(), to.port()));
         let from = self.table.push_child(In { inbox, only, family }, &parent)?;
         let to = self.table.push_child(Out { port, to, permitted: 0 }, &parent)?;
         Ok((handle(&from), handle(&to)))

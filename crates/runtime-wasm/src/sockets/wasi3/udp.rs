@@ -42,7 +42,7 @@ impl<T: Send> HostUdpSocketWithStore<T> for HasSockets {
         let (inbox, only, kind) = store.with(|mut access| {
             let mut here = access.get();
             let socket = here.datagrams(&socket)?;
-            let only = socket.remote().map(|to| SocketAddr::new(to.ip().to_canonical(), to.port()));
+            let only = socket.remote().map(|to| SocketAddr::new(to.ip(), to.port()));
             SocketResult::Ok((socket.inbox()?, only, socket.family))
         })?;
         let (bytes, from) =

@@ -53,6 +53,13 @@ impl wasip3::exports::cli::run::Guest for Command {
                     monotonic_clock::wait_for(50_000_000).await;
                 }
             }
+            ["never-accept"] => {
+                let [server, client] = [(); 2].map(|()| TcpSocket::create(IpAddressFamily::Ipv4).unwrap());
+                server.bind(at((127, 0, 0, 1), 7000)).unwrap();
+                drop(server.listen().unwrap());
+                let connected = client.connect(at((127, 0, 0, 1), 7000)).await;
+                say(format!("{connected:?}\n")).await;
+            }
             ["udp-serve", port] => udp_serve(port.parse().unwrap()).await,
             ["udp-ask", name, port, question] => udp_ask(name, port.parse().unwrap(), question).await,
             other => panic!("no such task: {other:?}"),
