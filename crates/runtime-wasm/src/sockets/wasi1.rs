@@ -62,12 +62,9 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
             Box::new(async move {
                 let export = caller.get_export("memory");
                 let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
-                let read = pointer::<Subscription>(wanted).as_array((count as u32).min(SUBSCRIPTIONS_MAX));
-                let read: Vec<_> = read.iter().map_while(|at| memory.read(at.ok()?).ok()).collect();
-                if read.len() != count as usize || read.iter().all(|wanted| socket_of(wanted).is_none()) {
-                    drop(read);
+                let Some(read) = with_sockets(&memory, pointer(wanted), count as u32) else {
                     return abi::poll_oneoff(&mut guest.wasi, &mut memory, wanted, events, count, out).await;
-                }
+                };
                 errno(Box::pin(wait(guest, read)).await.and_then(|happened| {
                     memory.write(pointer(out), happened.len() as u32)?;
                     for (index, event) in (0..).zip(happened) {
@@ -112,16 +109,25 @@ fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
     is_socket(fd).then_some((fd, kind))
 }
 
+/// The subscriptions of a wait that includes a socket. `None` leaves the call to wasmtime, and a plain sleep allocates nothing here.
+fn with_sockets(memory: &GuestMemory<'_>, first: GuestPtr<Subscription>, count: u32) -> Option<Vec<Subscription>> {
+    let read = |index: u32| memory.read(first.add(index).ok()?).ok();
+    if count > SUBSCRIPTIONS_MAX || (0..count).map_while(read).all(|wanted| socket_of(&wanted).is_none()) {
+        return None;
+    }
+    (0..count).map(read).collect()
+}
+
 /// Waits for sockets, clocks and other descriptors together.
 async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec<Event>, Error> {
-    let (sockets, others): (Vec<_>, Vec<_>) = subscriptions.into_iter().partition(|wanted| socket_of(wanted).is_some());
+    let others = subscriptions.iter().filter(|wanted| socket_of(wanted).is_none()).cloned().collect();
     let mut others = pin!(wait_in_wasmtime(&mut guest.wasi, others));
     poll_fn(|cx| {
         let (mut events, is_over) = match others.as_mut().poll(cx)? {
             Poll::Ready(events) => (events, true),
             Poll::Pending => (Vec::new(), false),
         };
-        for wanted in &sockets {
+        for wanted in &subscriptions {
             if let Some((fd, type_)) = socket_of(wanted)
                 && let Poll::Ready(error) = guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
             {
