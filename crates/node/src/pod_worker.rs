@@ -467,7 +467,9 @@ impl PodWorker {
         if !matches!(self.step, Step::Preparing | Step::Running) {
             return;
         }
-        let Some(message) = storage::excess(&self.pod, used) else { return };
+        let mut guests = self.containers.iter().filter(|container| container.runtime == Some(RuntimeKind::Wasm));
+        let of_guest = guests.find_map(|guest| storage::guest_excess(&self.pod, guest.name(), used));
+        let Some(message) = storage::excess(&self.pod, used).or(of_guest) else { return };
         context.event(&self.pod, None, EventType::Warning, reasons::EVICTED, message.clone());
         self.verdict = Some(Verdict { reason: reasons::EVICTED, message, rejected: false });
         self.begin_stop(EVICTION_GRACE, context);

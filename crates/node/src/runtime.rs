@@ -240,6 +240,10 @@ pub struct Usage {
     pub fuel: Option<u64>,
 }
 
+/// The bytes that a WebAssembly container without `limits.ephemeral-storage` may keep outside volumes. An untrusted guest could fill the disk
+/// that holds the cluster's log otherwise.
+pub const GUEST_ROOT_BYTES_MAX: u64 = 1 << 30;
+
 /// A pod's disk usage in bytes, without logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageUse {
@@ -374,7 +378,7 @@ pub enum RuntimeEvent {
         /// `docker://20.10.24`, or why it cannot be used.
         result: Result<String, String>,
     },
-    /// A pod's disk usage, without unreadable files.
+    /// A pod's disk usage, without unreadable files. A runtime also sends it unasked for a guest beyond [`GUEST_ROOT_BYTES_MAX`].
     StorageMeasured {
         /// The pod.
         pod: Uid,

@@ -5,7 +5,7 @@
 use coracle_api::Quantity;
 
 use crate::pod_spec::{PodView, Role};
-use crate::runtime::StorageUse;
+use crate::runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
 
 const STORAGE: &str = "ephemeral-storage";
 
@@ -40,6 +40,18 @@ pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
     let limits = pod.containers().filter_map(|(_, container)| Some((&container.name, limit(container)?)));
     let (name, (limit, _)) = { limits }.find(|(name, (_, limit))| beyond(used.containers.get(*name), *limit))?;
     Some(format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. "))
+}
+
+/// The reason to evict a pod for a WebAssembly container that has no limit of its own, if any.
+pub(crate) fn guest_excess(pod: &PodView, name: &str, used: &StorageUse) -> Option<String> {
+    let is_limited = pod.containers().any(|(_, container)| container.name == name && limit(container).is_some());
+    let default = GUEST_ROOT_BYTES_MAX >> 30;
+    (!is_limited && *used.containers.get(name)? > GUEST_ROOT_BYTES_MAX).then(|| {
+        format!(
+            "Container {name} exceeded its local ephemeral storage limit \"{default}Gi\". \
+             That is the default for WebAssembly: set limits.{STORAGE}, or mount a volume. "
+        )
+    })
 }
 
 fn volume_limits(pod: &PodView) -> impl Iterator<Item = (&str, Limit)> {

@@ -111,6 +111,7 @@ impl WasmRuntime {
             memory: Arc::new(NodeMemory::new(options.memory_total)),
             network: Arc::default(),
             pods_dir,
+            checking_roots: Arc::default(),
             running: Mutex::default(),
         });
         // The first container finds the engine ready; every container reports an engine's failure.
@@ -281,7 +282,10 @@ impl Runtime for WasmRuntime {
                     shared.host.event(RuntimeEvent::StorageMeasured { pod, used });
                 });
             }
-            RuntimeCommand::Stats => self.tell(RuntimeEvent::Stats(self.shared.usage())),
+            RuntimeCommand::Stats => {
+                self.tell(RuntimeEvent::Stats(self.shared.usage()));
+                self.shared.check_roots();
+            }
             RuntimeCommand::Probe { id, container, address, action, timeout_millis } => {
                 let shared = Arc::clone(&self.shared);
                 let target = Target { pod: container.pod, container: container.container, address };

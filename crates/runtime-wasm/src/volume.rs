@@ -161,10 +161,12 @@ impl PodDir {
 
     /// The pod's disk usage, without the files that the cluster gave it.
     pub(crate) fn used(&self) -> StorageUse {
+        StorageUse { volumes: sizes_in(&self.scratch()).into_iter().collect(), ..self.used_by_roots() }
+    }
+
+    /// The same without volumes.
+    pub(crate) fn used_by_roots(&self) -> StorageUse {
         let mut used = StorageUse::default();
-        for (name, bytes) in sizes_in(&self.scratch()) {
-            used.volumes.insert(name, bytes);
-        }
         for (name, bytes) in sizes_in(&self.0.join("containers")) {
             // A folder is of one instance: `name-0`.
             let container = name.rsplit_once('-').map_or(name.as_str(), |(container, _)| container);

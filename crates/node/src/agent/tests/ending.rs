@@ -143,3 +143,22 @@ fn a_pod_that_has_more_on_the_disk_than_its_containers_may_is_evicted() {
     let message = "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ";
     assert_eq!(h.status("web")["message"], message);
 }
+
+#[test]
+fn a_guest_is_evicted_beyond_the_default_size_of_its_root_unless_its_limit_is_higher() {
+    for (limits, bytes, phase) in [
+        (json!({}), 1 << 30, "Running"),
+        (json!({}), (1 << 30) + 1, "Failed"),
+        (json!({"ephemeral-storage": "3Gi"}), 2 << 30, "Running"),
+    ] {
+        let mut h = Harness::new();
+        let mut pod = pod("web");
+        pod["spec"]["containers"][0]["resources"] = json!({"limits": limits, "requests": {"ephemeral-storage": "0"}});
+        h.apply(pod);
+        h.advance(secs(5));
+        h.reports_root("web", bytes);
+        h.advance(secs(20));
+        assert_eq!(h.status("web")["phase"], phase, "{limits}, {bytes}");
+        assert_eq!(h.status("web")["reason"] == "Evicted", phase == "Failed");
+    }
+}

@@ -161,6 +161,13 @@ impl Harness {
         self.runtime.store(StorageUse { volumes, containers: BTreeMap::new() });
     }
 
+    /// The runtime reports the size of a container's own files unasked.
+    pub(super) fn reports_root(&mut self, pod: &str, bytes: u64) {
+        let used = StorageUse { volumes: BTreeMap::new(), containers: BTreeMap::from([("c".to_owned(), bytes)]) };
+        self.step(Input::Runtime(RuntimeEvent::StorageMeasured { pod: format!("uid-{pod}").as_str().into(), used }));
+        self.settle();
+    }
+
     /// The program of a pod's container says whether it is ready.
     pub(super) fn says_ready(&mut self, pod: &str, instance: u32, ready: bool) {
         let id = ContainerId { pod: format!("uid-{pod}").as_str().into(), container: "c".into(), instance };
