@@ -45,7 +45,7 @@ impl Lookup {
         }
         let permit = net.pod.socket().ok_or(LookupFault::TooMany)?;
         let state = if let Ok(address) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
-            State::Found(Ok(vec![address].into_iter()))
+            State::Found(Ok(vec![address.to_canonical()].into_iter()))
         } else {
             let resolving = net.host.resolve(&net.uid, name);
             State::Asking(net.io.spawn(async move { resolving.await.map_err(|_| LookupFault::Unresolvable) }))

@@ -214,6 +214,12 @@ fn a_socket_neither_binds_nor_connects_to_a_mapped_or_broadcast_address() {
 }
 
 #[test]
+fn a_lookup_gives_no_mapped_address() {
+    // The brackets keep the standard library from parsing the address itself.
+    assert_eq!(run(&world(), POD, "main", &["lookup", "[::ffff:10.42.0.6]"]), "[::ffff:10.42.0.6] is [10.42.0.6]\n");
+}
+
+#[test]
 fn a_socket_at_the_ipv6_wildcard_answers_the_datagrams_of_an_ipv4_client() {
     let world = world();
     serving(&world, OTHER_POD, "main", &["udp-serve", "[::]:7000"]);
