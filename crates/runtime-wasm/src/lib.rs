@@ -3,6 +3,7 @@
 //! A container is a core module with `_start` (WASI 0.1), a `wasi:cli/run` component (0.2 or 0.3), or an HTTP service. A
 //! `wasi:http/incoming-handler` (0.2) gets an instance a request, and a `wasi:http/handler` (0.3) reuses instances. A component with both
 //! exports runs `run` once and serves if it succeeded. So a service can check its configuration and fail at its start.
+//! A handler of 0.3 needs a `run` of 0.3 for that.
 //!
 //! The runtime decides nothing. Restarts, back-off, pull policy and phases are the agent's. And no guest ever reaches
 //! the operating system's network, a file outside of its pod's folder, or a thread that is not a guest thread.

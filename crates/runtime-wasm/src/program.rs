@@ -157,6 +157,8 @@ fn link_component(flavor: &Flavor, component: &Component) -> Result<Result<Linke
                 .to_owned(),
         );
     }
+    // Rust exports a binary's `main` as a `run` of 0.2, even where it is only a placeholder beside a handler of 0.3.
+    let command = command.filter(|command| !matches!((command, handler), (Version::Wasi2, Some(Version::Wasi3))));
     let link = || -> wasmtime::Result<Linked> {
         let pre = flavor.components.instantiate_pre(component)?;
         let command = command.map(|version| match version {

@@ -180,6 +180,19 @@ fn a_socket_listens_on_without_its_stream_of_connections() {
 }
 
 #[test]
+fn a_service_that_was_built_as_a_binary_serves_without_its_main() {
+    let world = World::new();
+    let id = spec("binary").id;
+    world.runtime.import("binary", &guest("binary")).unwrap();
+    world.create(spec("binary")).unwrap();
+    world.start(&id).unwrap();
+    while world.probe(ProbeAction::Tcp { host: None, port: 8080 }) != ProbeResult::Success {
+        assert_eq!(world.log(&id, "stderr"), "");
+    }
+    assert_eq!(get(&world, "/count").0, 200);
+}
+
+#[test]
 fn sockets_are_the_pods() {
     let world = world();
     let server = start(&world, OTHER_POD, "main", &["serve", "7000"], Limits::default());

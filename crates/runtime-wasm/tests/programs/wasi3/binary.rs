@@ -1,0 +1,7 @@
+//! The service as a binary, whose `main` only satisfies the compiler.
+
+mod service;
+
+fn main() {
+    unreachable!("a server calls only the handler");
+}
