@@ -1,7 +1,9 @@
 //! Names and keys: groups, versions, kinds, resources, objects and revisions.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::io::Write as _;
 use std::sync::Arc;
 
@@ -60,7 +62,7 @@ impl Gvk {
 }
 
 /// A group and the plural name of a resource: the storage key for all its versions.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 pub struct GroupResource {
     /// The group, empty for the core group.
     pub group: Cow<'static, str>,
@@ -72,6 +74,39 @@ impl GroupResource {
     /// A resource known at compile time.
     pub const fn builtin(group: &'static str, resource: &'static str) -> Self {
         Self { group: Cow::Borrowed(group), resource: Cow::Borrowed(resource) }
+    }
+}
+
+/// Orders as `str` does. Every lookup compares resources, and most names are empty or the same constant, which needs no `memcmp`.
+#[inline]
+fn compare(a: &str, b: &str) -> Ordering {
+    if a.is_empty() || b.is_empty() || a.as_ptr() == b.as_ptr() { a.len().cmp(&b.len()) } else { a.cmp(b) }
+}
+
+impl Ord for GroupResource {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare(&self.group, &other.group).then_with(|| compare(&self.resource, &other.resource))
+    }
+}
+
+impl PartialOrd for GroupResource {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for GroupResource {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        self.resource == other.resource && compare(&self.group, &other.group).is_eq()
+    }
+}
+
+impl Hash for GroupResource {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.group, &self.resource).hash(state);
     }
 }
 
