@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_base::{Now, Rng, Timestamp};
+use coracle_base::{Instant, Now, Rng, Timestamp, TokenBucket};
 use serde_json::{Value, json};
 
 use crate::resources::kind_of;
@@ -21,9 +21,9 @@ const SIMILAR_MAX: usize = 10;
 /// A group of similar events that was quiet for this long begins anew.
 const SIMILAR_WITHIN: Duration = Duration::from_mins(10);
 /// How many events of one source about one object may come at once.
-const BURST: f64 = 25.0;
-/// And how many a second after that: one in five minutes.
-const REFILL_PER_SECOND: f64 = 1.0 / 300.0;
+const BURST: u32 = 25;
+/// After that, one may come every five minutes.
+const REFILL_MILLIS: u64 = 300_000;
 /// An event that was last written this long ago may be gone (they live for an hour), so it is created anew.
 const COUNTED_WITHIN: Duration = Duration::from_mins(55);
 /// The message prefix of a combined event.
@@ -119,11 +119,7 @@ struct Written {
     last: Timestamp,
 }
 
-#[derive(Debug)]
-struct Tokens {
-    left: f64,
-    at: Timestamp,
-}
+type Tokens = TokenBucket<BURST, REFILL_MILLIS>;
 
 /// Turns occurrences into writes of Events. Its state is bounded, and may be lost without harm.
 #[derive(Debug, Default)]
@@ -150,7 +146,7 @@ impl EventRecorder {
         let combined = self.is_one_too_many(&group, &record.message, now.wall);
         let message = if combined { format!("{COMBINED}{}", record.message) } else { record.message.clone() };
         let identity: Identity = (group, (!combined).then(|| record.message.clone()));
-        if !self.take_token(source, now.wall) {
+        if !self.take_token(source, now.mono) {
             return None;
         }
         let namespace = namespace_of(record).to_owned();
@@ -201,18 +197,13 @@ impl EventRecorder {
         format!("{}.{:x}", record.regarding.name, self.last_number)
     }
 
-    fn take_token(&mut self, source: Source, now: Timestamp) -> bool {
-        let Some(tokens) = self.tokens.get(&source) else {
-            self.tokens.insert(source, Tokens { left: BURST - 1.0, at: now });
-            return true;
-        };
-        let refill = now.saturating_since(tokens.at).as_secs_f64() * REFILL_PER_SECOND;
-        tokens.left = (tokens.left + refill).min(BURST);
-        tokens.at = now;
-        if tokens.left < 1.0 {
-            return false;
+    fn take_token(&mut self, source: Source, now: Instant) -> bool {
+        if let Some(tokens) = self.tokens.get(&source) {
+            return tokens.take(now);
         }
-        tokens.left -= 1.0;
+        let mut tokens = Tokens::default();
+        tokens.take(now);
+        self.tokens.insert(source, tokens);
         true
     }
 }

@@ -1,4 +1,4 @@
-//! The words that every other crate shares: time as a value, seeded randomness, back-off, timers, and the pieces of binary encodings.
+//! The words that every other crate shares: time as a value, seeded randomness, back-off, token buckets, timers, and the pieces of binary encodings.
 //!
 //! This crate reads no clock, no file, no socket and no generator of the operating system. A [`Now`] is always an
 //! argument, and an [`Rng`] always has a seed.
@@ -8,6 +8,7 @@ mod delay_queue;
 mod panic;
 mod rng;
 mod time;
+mod token_bucket;
 pub mod wire;
 
 pub use backoff::Backoff;
@@ -15,3 +16,4 @@ pub use delay_queue::DelayQueue;
 pub use panic::caught;
 pub use rng::Rng;
 pub use time::{Instant, Now, ParseTimestampError, Timestamp, human_duration};
+pub use token_bucket::TokenBucket;

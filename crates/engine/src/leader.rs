@@ -11,7 +11,7 @@ use coracle_api::registry::Registry;
 use coracle_api::resources::EVENTS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo};
 use coracle_apiserver::ServerOptions;
-use coracle_base::{Instant, Now, Rng};
+use coracle_base::{Instant, Now, Rng, TokenBucket};
 use coracle_controllers::{Action, EventRecord, EventWrite, Manager, Patch, WorkId};
 use coracle_raft::MemberId;
 use coracle_scheduler::{Decision, Scheduler, SchedulerEvent, SeriesRecorder};
@@ -44,7 +44,7 @@ const ANSWER_MAX: Duration = Duration::from_mins(3);
 /// How many Normal Events of one reason the controllers record at once, and how far apart after that. The recorder limits only the
 /// Events of each object. client-go also drops Events beyond a queue of 1,000, which a controller drains at 20 requests a second.
 const NOTICES_MAX: u32 = 1000;
-const NOTICE_INTERVAL: Duration = Duration::from_millis(50);
+const NOTICE_MILLIS: u64 = 50;
 
 /// The source of a flight's actions.
 #[derive(Debug)]
@@ -87,8 +87,8 @@ pub(crate) struct Leader {
     manager: Manager,
     scheduler: Scheduler,
     recorder: EventRecorder,
-    /// For each reason, when its allowance of Normal Events is whole again.
-    notices: BTreeMap<&'static str, Instant>,
+    /// The allowance of Normal Events for each reason.
+    notices: BTreeMap<&'static str, TokenBucket<NOTICES_MAX, NOTICE_MILLIS>>,
     series: SeriesRecorder,
     /// The reporting instance of the scheduler's Events: the scheduler and its member.
     instance: String,
@@ -312,12 +312,12 @@ impl Leader {
     }
 
     fn record(&mut self, component: &str, record: &EventRecord, decided: Now, now: Now) {
-        let whole_at = self.notices.entry(record.reason).or_default();
-        if record.event_type == EventType::Normal && *whole_at >= now.mono + NOTICE_INTERVAL * NOTICES_MAX {
+        let tokens = self.notices.entry(record.reason).or_default();
+        if record.event_type == EventType::Normal && !tokens.has_token(now.mono) {
             return;
         }
         if let Some(write) = self.recorder.record(component, None, record, decided, &mut self.rng) {
-            *whole_at = now.mono.max(*whole_at) + NOTICE_INTERVAL;
+            tokens.take(now.mono);
             self.write_event(component, write, now);
         }
     }

@@ -12,11 +12,12 @@ use std::time::Duration;
 use coracle_api::events::{EventType, EventWrite};
 use coracle_api::resources::kind_of;
 use coracle_api::{ObjectKey, Revision, Uid};
-use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
+use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp, TokenBucket};
 use serde_json::{Value, json};
 
-use crate::bucket::Bucket;
-
+/// How many new Events of one reason may come at once, and how far apart after that.
+const BURST: u32 = 1000;
+const REFILL_MILLIS: u64 = 50;
 /// A series without a repetition for this long is over.
 const FINISHED_AFTER: Duration = Duration::from_mins(6);
 /// The interval between writes of an ongoing series. An Event expires an hour after its last write.
@@ -64,7 +65,7 @@ pub struct SeriesRecorder {
     /// When each series is over.
     ends: DelayQueue<Identity>,
     /// A new Event takes a token of its reason, so that a flood of bindings hides no failure.
-    tokens: BTreeMap<&'static str, Bucket>,
+    tokens: BTreeMap<&'static str, TokenBucket<BURST, REFILL_MILLIS>>,
 }
 
 impl SeriesRecorder {

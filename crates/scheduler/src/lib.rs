@@ -4,7 +4,6 @@
 //! nothing. The engine executes each decision and reports the result. A view suffices to rebuild all its state.
 
 mod affinity;
-mod bucket;
 mod cluster_view;
 mod decision;
 mod events;

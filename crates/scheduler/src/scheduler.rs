@@ -11,11 +11,10 @@ use std::sync::Arc;
 
 use coracle_api::resources::{NAMESPACES, NODES, PODS};
 use coracle_api::{GroupResource, Object, ObjectKey};
-use coracle_base::{Instant, Now, Rng, caught};
+use coracle_base::{Instant, Now, Rng, TokenBucket, caught};
 use coracle_store::{Change, Sweep, View};
 
 use self::reservation::Reservation;
-use crate::bucket::Bucket;
 use crate::cluster_view::{ClusterView, NodeSpec};
 use crate::decision::Decision;
 use crate::pod_info::{PodInfo, Shared};
@@ -30,6 +29,9 @@ const NAME: &str = "default-scheduler";
 const WATCHED: [GroupResource; 3] = [NAMESPACES, NODES, PODS];
 /// How many objects of a resync are looked at in one call: it stays under a millisecond.
 const OBJECTS_PER_SLICE: usize = 64;
+/// How many pods get a sample of the full size at once, and how far apart after that. More pods are a flood.
+const FULL_SAMPLES_MAX: u32 = 1000;
+const FULL_SAMPLE_MILLIS: u64 = 50;
 
 /// Places pods on nodes.
 ///
@@ -48,7 +50,7 @@ pub struct Scheduler {
     /// Where the next pod begins to look, so that a sample is not always of the same nodes.
     next_node: Arc<str>,
     /// A pod in a large cluster takes a token for a sample of the full size.
-    full_samples: Bucket,
+    full_samples: TokenBucket<FULL_SAMPLES_MAX, FULL_SAMPLE_MILLIS>,
     shared: Shared,
     /// The last pod that fitted nowhere, the cluster's version then, and the message. Its siblings need no search.
     hopeless: Option<(Arc<PodInfo>, u64, String)>,

@@ -4,12 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_api::events::{EventType, EventWrite};
 use coracle_api::resources::EVENTS;
 use coracle_api::{Method, Request, UserInfo};
-use coracle_base::Instant;
+use coracle_base::{Instant, TokenBucket};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
@@ -22,29 +21,26 @@ const QUEUE_MAX: usize = 1024;
 /// The writes that are under way at a time.
 const WAVE_MAX: usize = 64;
 
-/// The Events of one type that a member's nodes may write at once, and in each second after that.
+/// The Events of one type that a member's nodes may write at once, and how far apart after that.
 const BURST: u32 = 2_000;
-const PER_SECOND: u32 = 25;
+const REFILL_MILLIS: u64 = 40;
 
 /// Sheds Events under a flood: a pod's three Events cost more than the pod. Each type has its own token bucket, so that starting pods
 /// hide no warning.
 #[derive(Debug, Default)]
 pub(super) struct EventBudget {
-    /// When each bucket is full again.
-    full_at: BTreeMap<EventType, Instant>,
+    buckets: BTreeMap<EventType, TokenBucket<BURST, REFILL_MILLIS>>,
 }
 
 impl EventBudget {
     /// Whether the bucket has a token.
     pub(super) fn allows(&self, kind: EventType, now: Instant) -> bool {
-        let refill = Duration::from_secs(1) / PER_SECOND;
-        self.full_at.get(&kind).is_none_or(|full_at| *full_at < now + refill * BURST)
+        self.buckets.get(&kind).is_none_or(|bucket| bucket.has_token(now))
     }
 
     /// Takes a token.
     pub(super) fn spend(&mut self, kind: EventType, now: Instant) {
-        let full_at = self.full_at.entry(kind).or_insert(now);
-        *full_at = now.max(*full_at) + Duration::from_secs(1) / PER_SECOND;
+        self.buckets.entry(kind).or_default().take(now);
     }
 }
 
@@ -127,6 +123,8 @@ fn name_of(write: &EventWrite) -> (String, String) {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use serde_json::json;
 
     use super::*;
@@ -134,7 +132,7 @@ mod tests {
     #[test]
     fn a_flood_of_normal_events_is_shed_and_hides_no_warning() {
         let mut budget = EventBudget::default();
-        for (now, tokens) in [(Instant::ZERO, BURST), (Instant::ZERO + Duration::from_secs(1), PER_SECOND)] {
+        for (now, tokens) in [(Instant::ZERO, BURST), (Instant::ZERO + Duration::from_secs(1), 25)] {
             for _ in 0..tokens {
                 assert!(budget.allows(EventType::Normal, now));
                 budget.spend(EventType::Normal, now);

@@ -74,5 +74,5 @@ fn a_flood_of_normal_events_about_many_objects_is_thinned_and_other_events_pass(
     };
     assert_eq!(written(EventType::Normal, "Patched", start), NOTICES_MAX);
     assert_eq!(written(EventType::Warning, "Failed", start), NOTICES_MAX + 10);
-    assert_eq!(written(EventType::Normal, "Patched", start.after(NOTICE_INTERVAL * 3)), 3);
+    assert_eq!(written(EventType::Normal, "Patched", start.after(Duration::from_millis(NOTICE_MILLIS * 3))), 3);
 }
