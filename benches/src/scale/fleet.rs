@@ -1,4 +1,4 @@
-//! Many pods in Deployments. The bench follows their status, so it reads no pod.
+//! Many pods in one Deployment. The bench follows its status, so it reads no pod.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,9 @@ use crate::objects::deployment;
 use crate::report::{process_cpu, process_memory};
 
 pub(super) const IMAGE: &str = "example.com/app:1";
-/// The replicas of one Deployment. Each has its own namespace, because a namespace bounds the bytes of its pods.
-const REPLICAS_MAX: usize = 20_000;
+/// The name of the Deployment and of its namespace.
+pub(super) const NAME: &str = "fleet";
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/fleet/deployments";
 /// How long the bench waits without any progress.
 pub(super) const PATIENCE: Duration = Duration::from_mins(2);
 const LOOK: Duration = Duration::from_millis(100);
@@ -47,26 +48,22 @@ impl Fleet {
 
     /// Grows to this many pods, and waits until all are Ready.
     pub(super) async fn grow(&mut self, pods: usize) -> anyhow::Result<()> {
-        for number in self.pods / REPLICAS_MAX..pods.div_ceil(REPLICAS_MAX) {
-            let (name, before) = (format!("fleet-{number}"), number * REPLICAS_MAX);
-            let path = format!("/apis/apps/v1/namespaces/{name}/deployments");
-            let mut object = deployment(&name, IMAGE, (pods - before).min(REPLICAS_MAX));
-            if !self.has_tokens {
-                object["spec"]["template"]["spec"]["automountServiceAccountToken"] = false.into();
-            }
-            if self.pods > before {
-                self.api.json("PUT", &format!("{path}/{name}"), &object).await?;
-            } else {
-                let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-                self.api.json("POST", "/api/v1/namespaces", &namespace).await?;
-                self.api.json("POST", &path, &object).await?;
-            }
+        let mut object = deployment(NAME, IMAGE, pods);
+        if !self.has_tokens {
+            object["spec"]["template"]["spec"]["automountServiceAccountToken"] = false.into();
+        }
+        if self.pods == 0 {
+            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAME}});
+            self.api.json("POST", "/api/v1/namespaces", &namespace).await?;
+            self.api.json("POST", DEPLOYMENTS, &object).await?;
+        } else {
+            self.api.json("PUT", &format!("{DEPLOYMENTS}/{NAME}"), &object).await?;
         }
         self.pods = pods;
         self.until_ready().await
     }
 
-    /// Waits until the Deployments report all pods as Ready.
+    /// Waits until the Deployment reports all pods as Ready.
     pub(super) async fn until_ready(&self) -> anyhow::Result<()> {
         let began = Instant::now();
         let (mut told, mut advanced, mut most) = (began, began, 0);
@@ -94,10 +91,9 @@ impl Fleet {
 }
 
 async fn ready(connection: &mut ApiConnection) -> anyhow::Result<usize> {
-    let list: Value =
-        serde_json::from_slice(&connection.bytes("GET", "/apis/apps/v1/deployments", &Value::Null).await?)?;
-    let items = list["items"].as_array().context("a list has items")?;
-    Ok(items.iter().filter_map(|item| item["status"]["readyReplicas"].as_u64()).sum::<u64>() as usize)
+    let body = connection.bytes("GET", &format!("{DEPLOYMENTS}/{NAME}"), &Value::Null).await?;
+    let object: Value = serde_json::from_slice(&body)?;
+    Ok(object["status"]["readyReplicas"].as_u64().unwrap_or(0) as usize)
 }
 
 /// The resident bytes of this process.

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use coracle::Cluster;
 use serde_json::{Value, json};
 
-use super::fleet::{Fleet, PATIENCE, load, resident, until_quiet};
+use super::fleet::{Fleet, NAME, PATIENCE, load, resident, until_quiet};
 use super::{Size, progress};
 use crate::client::{self, Reads, Version, Work};
 use crate::lists::TABLE;
@@ -56,13 +56,13 @@ async fn answers(report: &mut Report, cluster: &Cluster, probes: usize) -> anyho
 
 /// A fake node falls silent when it loses its annotation.
 async fn death(report: &mut Report, cluster: &Cluster, fleet: &Fleet) -> anyhow::Result<()> {
-    let one = send(cluster, get("/api/v1/namespaces/fleet-0/pods").query("limit", "1")).await?.value();
+    let one = send(cluster, get(&format!("/api/v1/namespaces/{NAME}/pods")).query("limit", "1")).await?.value();
     let node = one["items"][0]["spec"]["nodeName"].as_str().context("a Ready pod has a node")?;
     progress(&format!("node {node} falls silent"));
     let began = Instant::now();
     let silence = json!({"metadata": {"annotations": {(coracle_node::fake::ANNOTATION): null}}});
     patch(cluster, format!("/api/v1/nodes/{node}"), &silence).await?;
-    // The store has an index of this field. The Deployments report the loss of the pods during the toleration.
+    // The store has an index of this field. The Deployment reports the loss of the pods during the toleration.
     let selector = format!("spec.nodeName={node},metadata.namespace!=default");
     while count(cluster, ALL_PODS, ("fieldSelector", &selector)).await? > 0 {
         ensure!(began.elapsed() < PATIENCE, "the pods of {node} do not go");
