@@ -160,7 +160,7 @@ fn a_root_beyond_the_default_bound_is_reported_unasked() {
     options.state_dir = Some(state.path().to_owned());
     let world = World::with(options);
     let id = world.launch(SPIN, |_| {});
-    let tmp = state.path().join(format!("pods/{POD}/containers/{}-0/root/tmp", id.container));
+    let tmp = state.path().join(format!("pods/{POD}/containers/{}-0", id.container)).join("root/tmp");
     // Each link counts in full, so the test needs little room.
     std::fs::write(tmp.join("file"), vec![1_u8; 1 << 20]).unwrap();
     for number in 0..GUEST_ROOT_BYTES_MAX >> 20 {
