@@ -127,6 +127,14 @@ impl Root {
         }
     }
 
+    /// Takes a change back. A resource's first change takes its table along, because the digest covers empty tables.
+    pub(crate) fn undo(&mut self, key: &ObjectKey, old: Option<Arc<Object>>, last_change: Revision) {
+        self.replace(key, old, last_change);
+        if last_change == Revision(0) && self.table(&key.resource).is_some_and(|table| table.count == 0) {
+            self.tables.remove(&key.resource);
+        }
+    }
+
     /// Takes an object away; `revision` is the change's. Returns the old object.
     pub(crate) fn remove(&mut self, key: &ObjectKey, revision: Revision) -> Option<Arc<Object>> {
         self.object(key)?;

@@ -50,7 +50,7 @@ pub(crate) struct Step {
 pub(crate) struct Replaced {
     pub(crate) key: ObjectKey,
     pub(crate) object: Option<Arc<Object>>,
-    /// The last change of the key's resource.
+    /// The last change of the key's resource; zero if it had no table.
     last_change: Revision,
 }
 
@@ -76,7 +76,7 @@ impl Window {
         (root.revision, root.pools) = (revision, edits.pools.clone());
         let (mut replaced, mut bytes) = (Vec::with_capacity(edits.objects.len()), STEP_OVERHEAD);
         for (key, new) in edits.objects {
-            let last_change = root.last_change(&key.resource);
+            let last_change = root.table(&key.resource).map_or(Revision(0), |table| table.last_change);
             let old = root.replace(&key, new.clone(), revision);
             let Some(object) = new.as_ref().or(old.as_ref()) else { continue };
             // The window keeps the old object alive, which may be the larger one.
@@ -129,7 +129,7 @@ impl Window {
         let (from, root) = kept.unwrap_or((self.steps.len() - 1, latest));
         let mut root = root.clone();
         for replaced in (wanted + 1..=from).flat_map(|index| &self.steps[index].replaced).rev() {
-            root.replace(&replaced.key, replaced.object.clone(), replaced.last_change);
+            root.undo(&replaced.key, replaced.object.clone(), replaced.last_change);
         }
         let step = &self.steps[wanted];
         (root.revision, root.pools) = (revision, step.pools.clone());

@@ -241,7 +241,7 @@ fn the_window_keeps_the_last_entry_whole() {
 #[test]
 fn every_revision_between_two_kept_roots_is_restored_exactly() {
     let mut store = Store::new(StoreOptions::default());
-    let mut past = Vec::new();
+    let mut past = vec![store.view()];
     for n in 0..600 {
         apply(&mut store, write([put(&format!("a{}", n % 7), n)])).unwrap();
         past.push(store.view());
