@@ -17,6 +17,9 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 const ADDRESSES_MAX: usize = 1000;
 /// How long a service rests per pod between two looks at all of its pods.
 const REST_PER_POD: Duration = Duration::from_micros(5);
+/// The further rest for each address beyond `ADDRESSES_FEW`. One pod's change rewrites the whole object, so a large one gathers changes.
+const REST_PER_ADDRESS: Duration = Duration::from_millis(1);
+const ADDRESSES_FEW: usize = 100;
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
@@ -51,7 +54,8 @@ impl Controller for EndpointsController {
         };
         let Some(selector) = service::selector(&value) else { return Outcome::default() };
         let pods = service::pods(context.pods, &key.namespace, &selector);
-        let rest = REST_PER_POD * pods.len() as u32;
+        let many = pods.len().min(ADDRESSES_MAX).saturating_sub(ADDRESSES_FEW);
+        let rest = REST_PER_POD * pods.len() as u32 + REST_PER_ADDRESS * many as u32;
         let (subsets, truncated) = subsets(&object, &value, &pods);
         let labels = labels(&object, &value);
         let now = context.now.wall.rfc3339();

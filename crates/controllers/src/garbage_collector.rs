@@ -70,7 +70,9 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     if let Some(uid) = &metadata.uid
         && (is_last(object) || view.by_uid(uid).is_none())
     {
-        keys.extend(view.owned_by(uid).map(|dependent| dependent.key().clone()));
+        // Each status of a waiting owner comes here, and a dependent that already terminates needs nothing more.
+        let open = view.owned_by(uid).filter(|one| one.metadata().deletion_timestamp.is_none() || is_last(one));
+        keys.extend(open.map(|dependent| dependent.key().clone()));
     }
     keys
 }

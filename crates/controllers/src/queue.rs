@@ -11,6 +11,8 @@ use coracle_base::{Backoff, DelayQueue, Instant};
 /// The first wait after a failure, and the longest: the values of client-go's controller rate limiter.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_secs(1000);
+/// How many keys of one controller stand in the common line. A deleted owner wakes all its pods, which must not delay other controllers.
+const SHARE_MAX: usize = 256;
 
 /// A controller's number and a key of it.
 pub(crate) type Slot = (usize, ObjectKey);
@@ -21,6 +23,9 @@ pub(crate) type Slot = (usize, ObjectKey);
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     ready: VecDeque<Slot>,
+    /// By the controller's number.
+    shares: BTreeMap<usize, Share>,
+    /// The slots in `ready` and in every backlog.
     queued: BTreeSet<Slot>,
     delayed: DelayQueue<Slot>,
     resting: DelayQueue<Slot>,
@@ -29,13 +34,26 @@ pub(crate) struct Queue {
     backoffs: BTreeMap<Slot, Backoff>,
 }
 
+/// One controller's part of the slots that are due.
+#[derive(Debug, Default)]
+struct Share {
+    in_line: usize,
+    backlog: VecDeque<Slot>,
+}
+
 impl Queue {
     /// Asks for a slot; nothing happens when it is asked for already.
     pub(crate) fn add(&mut self, slot: Slot) {
         if self.resting.due(&slot).is_some() {
             self.woken.insert(slot);
         } else if self.queued.insert(slot.clone()) {
-            self.ready.push_back(slot);
+            let share = self.shares.entry(slot.0).or_default();
+            if share.in_line < SHARE_MAX {
+                share.in_line += 1;
+                self.ready.push_back(slot);
+            } else {
+                share.backlog.push_back(slot);
+            }
         }
     }
 
@@ -73,6 +91,11 @@ impl Queue {
         }
         let slot = self.ready.pop_front()?;
         self.queued.remove(&slot);
+        let share = self.shares.entry(slot.0).or_default();
+        match share.backlog.pop_front() {
+            Some(next) => self.ready.push_back(next),
+            None => share.in_line -= 1,
+        }
         // This reconcile asks for the delayed wake-up again if it still needs it.
         self.delayed.remove(&slot);
         Some(slot)
@@ -89,6 +112,25 @@ impl Queue {
 
     /// How many slots are asked for, now or later.
     pub(crate) fn len(&self) -> usize {
-        self.ready.len() + self.delayed.len() + self.woken.len()
+        self.queued.len() + self.delayed.len() + self.woken.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::key_of;
+
+    #[test]
+    fn a_flood_of_one_controller_keeps_its_order_and_delays_another_by_one_share() {
+        let mut queue = Queue::default();
+        let mut slots: Vec<Slot> = (0..1000).map(|n| (0, key_of(&format!("pod/p{n}")))).collect();
+        for slot in &slots {
+            queue.add(slot.clone());
+        }
+        queue.add((1, key_of("node/a")));
+        slots.insert(SHARE_MAX, (1, key_of("node/a")));
+        assert_eq!(queue.len(), slots.len());
+        assert_eq!(std::iter::from_fn(|| queue.pop(Instant::ZERO)).collect::<Vec<_>>(), slots);
     }
 }

@@ -34,3 +34,16 @@ fn ready_and_unready_addresses_stand_apart() {
 fn what_a_user_wrote_stays() {
     check(EndpointsController, "service/mine", "endpoints/mine subsets=[]", expect![[""]]);
 }
+
+#[test]
+fn a_large_service_writes_many_changes_at_once() {
+    let pods: Vec<String> = (0..200).map(|n| format!("pod/p{n} label=app:web ip=10.42.0.{n}")).collect();
+    let fixture = format!("service/web\n{}", pods.join("\n"));
+    let mut h = crate::testing::Harness::new(vec![Box::new(EndpointsController)], &fixture);
+    h.settle();
+    for n in 0..5 {
+        h.change(&format!("pod/p{n} ready=true"));
+    }
+    h.advance(Duration::from_secs(1));
+    assert_eq!(h.works, 2);
+}

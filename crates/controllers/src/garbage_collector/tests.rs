@@ -118,3 +118,12 @@ fn objects_that_own_each_other_in_a_circle_go_when_all_are_deleted_in_the_foregr
     h.settle();
     assert_eq!(h.world.names(&PODS), [] as [&str; 0], "{}", h.world.log);
 }
+
+#[test]
+fn a_waiting_owner_wakes_no_dependent_that_already_terminates() {
+    let mut h = harness();
+    h.apply("pod/web-a going=true");
+    h.world.delete(&key_of("rs/web-1"), Some("Foreground")).unwrap();
+    let view = h.world.view();
+    assert_eq!(concerned(&view, view.object(&key_of("rs/web-1")).unwrap()), ["rs/web-1", "pod/web-b"].map(key_of));
+}
