@@ -18,7 +18,8 @@ fn cluster() -> TestCluster {
 fn a_failing_container_backs_off_exponentially() {
     let mut c = cluster();
     c.apply("pod/trap image=trap");
-    c.advance(hours(1));
+    // The first Event expires after an hour.
+    c.advance(mins(59));
     c.check(
         "pod/trap timeline",
         expect![[r#"
