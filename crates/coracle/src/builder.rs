@@ -63,7 +63,7 @@ pub struct ClusterBuilder {
     definitions: Vec<Result<String, String>>,
     pub(crate) images: Vec<Image>,
     pub(crate) capacity: Option<Capacity>,
-    pod_range: Option<(Ipv4Addr, u8)>,
+    pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
     #[cfg(feature = "wasm")]
     pub(crate) max_pods: Option<u32>,
     pub(crate) node_port_address: Option<IpAddr>,

@@ -3,9 +3,10 @@
 //! Every member has all of them and can sign. A joining member receives them over a connection that it has verified.
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use coracle_disk::{DataDirectory, MARK};
+use coracle_disk::{DataDirectory, Life, MARK};
 
 use crate::tls::{Authority, random_token};
 use crate::tokens::TokenKey;
@@ -20,6 +21,8 @@ const PEER_KEY: &str = "peer-ca.key";
 const TOKEN: &str = "admin.token";
 /// The key of ServiceAccounts' tokens, sealed.
 const TOKEN_KEY: &str = "sa.key";
+/// The pod range that the cluster's first start chose. The default range has no file.
+const POD_RANGE: &str = "pod-range";
 /// The files of an identity in the order in which they are written: the last one makes a directory a cluster's.
 const FILES: [&str; 6] = [PEER_CERTIFICATE, PEER_KEY, CERTIFICATE, TOKEN, TOKEN_KEY, MARK];
 /// The common names of the two authorities.
@@ -34,6 +37,8 @@ pub(crate) struct Identity {
     pub(crate) peer_authority: Authority,
     pub(crate) token: String,
     pub(crate) token_key: Arc<TokenKey>,
+    /// The chosen pod range. It travels with the credentials, because a member needs it before it reads the log.
+    pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
 }
 
 impl std::fmt::Debug for Identity {
@@ -47,13 +52,14 @@ pub(crate) type IdentityFiles = Vec<(String, String)>;
 
 impl Identity {
     /// A new one, for a cluster in memory.
-    pub(crate) fn generate() -> Result<Self, Error> {
+    pub(crate) fn generate(pod_range: Option<(Ipv4Addr, u8)>) -> Result<Self, Error> {
         let token_key = Arc::new(TokenKey::read(&TokenKey::generate()?)?);
         Ok(Self {
             authority: Authority::generate(CLUSTER)?,
             peer_authority: Authority::generate(PEERS)?,
             token: random_token()?,
             token_key,
+            pod_range,
         })
     }
 
@@ -71,8 +77,11 @@ impl Identity {
     }
 
     /// Loads or creates the identity of a data directory. Private keys are sealed. The certificate and the administrator's token are
-    /// plain, because this user's other programs read them.
-    pub(crate) fn kept_in(directory: &DataDirectory) -> Result<Self, Error> {
+    /// plain, because this user's other programs read them. Only a new identity takes `pod_range`.
+    pub(crate) fn kept_in(directory: &DataDirectory, pod_range: Option<(Ipv4Addr, u8)>) -> Result<Self, Error> {
+        if directory.life() == Life::New {
+            write_range(directory, pod_range.map(range_text).as_deref())?;
+        }
         let peer_authority = authority(directory, (PEER_CERTIFICATE, PEER_KEY), PEERS)?;
         let path = directory.path().join(TOKEN);
         if !path.exists() {
@@ -82,7 +91,7 @@ impl Identity {
         let token_key = Arc::new(TokenKey::read(&directory.kept_from_birth(TOKEN_KEY, TokenKey::generate)?)?);
         // The authority's key is written last, because it marks the directory as a cluster's.
         let authority = authority(directory, (CERTIFICATE, MARK), CLUSTER)?;
-        Ok(Self { authority, peer_authority, token, token_key })
+        Ok(Self { authority, peer_authority, token, token_key, pod_range: read_range(directory)? })
     }
 
     /// All files of the identity, for a backup or a joining member.
@@ -95,11 +104,13 @@ impl Identity {
             TOKEN_KEY => self.token_key.pem(),
             _ => &self.authority.key,
         };
-        FILES.map(|name| (name.to_owned(), text(name).to_owned())).into()
+        let range = self.pod_range.map(|range| (POD_RANGE.to_owned(), range_text(range)));
+        FILES.into_iter().map(|name| (name.to_owned(), text(name).to_owned())).chain(range).collect()
     }
 
     /// Gives a new data directory the identity of a backup, or of the cluster that it joins.
     pub(crate) fn restore(directory: &DataDirectory, files: &[(String, String)]) -> Result<(), Error> {
+        write_range(directory, files.iter().find(|(name, _)| name == POD_RANGE).map(|(_, text)| text.as_str()))?;
         for name in FILES {
             let missing = || Error::new(ErrorKind::Corrupt, format!("the identity has no {name}"));
             let (_, text) = files.iter().find(|(found, _)| found == name).ok_or_else(missing)?;
@@ -138,6 +149,33 @@ fn authority(directory: &DataDirectory, (certificate, key): (&str, &str), name: 
     let damaged = || format!("{} is not the certificate of the cluster's key", path.display());
     authority.check().map_err(|source| Error::new(ErrorKind::Corrupt, damaged()).because(source))?;
     Ok(authority)
+}
+
+fn range_text((network, prefix): (Ipv4Addr, u8)) -> String {
+    format!("{network}/{prefix}")
+}
+
+fn write_range(directory: &DataDirectory, text: Option<&str>) -> Result<(), Error> {
+    let path = directory.path().join(POD_RANGE);
+    match text {
+        Some(text) => directory.write_plain(POD_RANGE, text.as_bytes()).map_err(Error::from),
+        // An interrupted first start may have left its range.
+        None if path.exists() => fs::remove_file(&path).map_err(|source| Error::file("remove", &path, source)),
+        None => Ok(()),
+    }
+}
+
+fn read_range(directory: &DataDirectory) -> Result<Option<(Ipv4Addr, u8)>, Error> {
+    let path = directory.path().join(POD_RANGE);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let text = read(directory, POD_RANGE)?;
+    let (network, prefix) = text.trim().split_once('/').unwrap_or_default();
+    match (network.parse::<Ipv4Addr>(), prefix.parse::<u8>()) {
+        (Ok(network), Ok(prefix)) => Ok(Some((network, prefix))),
+        _ => Err(Error::new(ErrorKind::Corrupt, format!("{} is damaged", path.display()))),
+    }
 }
 
 fn read(directory: &DataDirectory, file: &str) -> Result<String, Error> {

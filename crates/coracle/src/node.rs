@@ -251,7 +251,8 @@ impl NodeLoop {
             }
             turns += 1;
             let clock = self.process.clock;
-            let due = self.timers.next();
+            // Only a tick frees the room of starts, and their agents may be gone.
+            let due = if self.starts > 0 { Some(Instant::ZERO) } else { self.timers.next() };
             let timer = async {
                 match due {
                     // Agents that wait for nothing else to happen: a timer of the runtime would make them wait a millisecond.
@@ -327,7 +328,8 @@ impl NodeLoop {
         }
         self.step(&name, Input::HeartbeatEvery(self.heartbeat_interval));
         self.step(&name, Input::Listing);
-        for event in self.feed.add(view, &name) {
+        let listed = if is_real { self.feed.add(view, &name) } else { self.feed.add_fake(view, &name) };
+        for event in listed {
             if let Some(pod) = pod_of(&event).filter(|_| adopted) {
                 self.held.remove(pod);
                 self.starts += 1;
@@ -669,5 +671,27 @@ fn event_record(record: coracle_node::EventRecord) -> EventRecord {
         },
         reason: record.reason,
         message: record.message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::resources::SERVICES;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_real_node_hears_of_services() {
+        let cluster = crate::Cluster::builder().nodes(0).start().await.unwrap();
+        let (mut feed, view) = (NodeFeed::default(), cluster.process().view());
+        let is_service = |event: &WatchEvent| matches!(event, WatchEvent::Added(new) if new.key().resource == SERVICES);
+        assert!(feed.add(&view, "real").iter().any(is_service));
+        assert!(!feed.add_fake(&view, "fake").iter().any(is_service));
+        let service = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}";
+        cluster.apply(service).await.unwrap();
+        let (news, _) = feed.poll(&cluster.process().view());
+        let told: Vec<_> = news.iter().filter(|(_, event)| is_service(event)).map(|(node, _)| node.as_str()).collect();
+        assert_eq!(told, ["real"]);
+        cluster.shutdown().await;
     }
 }

@@ -51,7 +51,7 @@ const VIRTUAL_START: Timestamp = Timestamp::from_secs(1_767_225_600);
 type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
 
 /// Starts a cluster; see [`ClusterBuilder::start`].
-pub(crate) async fn start(options: ClusterBuilder) -> Result<Cluster, Error> {
+pub(crate) async fn start(mut options: ClusterBuilder) -> Result<Cluster, Error> {
     check(&options)?;
     let audit = options.audit.as_ref().map(AuditLog::start).transpose()?.map(Arc::new);
     let mut listeners = listen(&options).await?;
@@ -73,7 +73,11 @@ pub(crate) async fn start(options: ClusterBuilder) -> Result<Cluster, Error> {
     {
         listeners.insert(seat.id, listener);
     }
-    let identity = directory.as_ref().map_or_else(Identity::generate, Identity::kept_in)?;
+    let identity = match &directory {
+        Some(directory) => Identity::kept_in(directory, options.pod_range)?,
+        None => Identity::generate(options.pod_range)?,
+    };
+    options.follow_pod_range(identity.pod_range).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
     let clock = match options.clock {
         ClusterClock::System => Clock::system(),
         ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),

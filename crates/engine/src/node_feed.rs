@@ -45,6 +45,7 @@ pub struct NodeFeed {
 struct Interests {
     counts: BTreeMap<ObjectKey, usize>,
     by_pod: BTreeMap<ObjectKey, Box<[ObjectKey]>>,
+    wants_services: bool,
 }
 
 /// Watch events, each with the name of its node.
@@ -55,15 +56,25 @@ impl NodeFeed {
     ///
     /// The feed must be polled up to `view` before: otherwise the node would hear of some changes twice.
     pub fn add(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
+        self.list(view, node, true)
+    }
+
+    /// [`Self::add`] without Services. They only become variables of programs, and a fake node runs none.
+    pub fn add_fake(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
+        self.list(view, node, false)
+    }
+
+    fn list(&mut self, view: &View, node: &str, wants_services: bool) -> Vec<WatchEvent> {
         self.position.get_or_insert(view.revision());
         self.remove(node);
-        self.nodes.insert(node.to_owned(), Interests::default());
+        self.nodes.insert(node.to_owned(), Interests { wants_services, ..Interests::default() });
         let mut news = NodeNews::new();
         let own = ObjectKey::new(NODES, "", node);
         if let Some(object) = view.object(&own) {
             news.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
         }
-        for object in view.list(&SERVICES, None).chain(view.list(&RUNTIME_CLASSES, None)) {
+        for object in view.list(&SERVICES, None).take_while(|_| wants_services).chain(view.list(&RUNTIME_CLASSES, None))
+        {
             news.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
         }
         let pods: Vec<Arc<Object>> = match view.by_attribute(&PODS, NODE_NAME, node) {
@@ -108,10 +119,10 @@ impl NodeFeed {
     }
 
     fn again(&mut self, view: &View) -> NodeNews {
-        let nodes: Vec<String> = self.nodes.keys().cloned().collect();
+        let nodes: Vec<_> = self.nodes.iter().map(|(node, own)| (node.clone(), own.wants_services)).collect();
         let mut news = NodeNews::new();
-        for node in nodes {
-            news.extend(self.add(view, &node).into_iter().map(|event| (node.clone(), event)));
+        for (node, wants_services) in nodes {
+            news.extend(self.list(view, &node, wants_services).into_iter().map(|event| (node.clone(), event)));
         }
         news
     }
@@ -123,7 +134,9 @@ impl NodeFeed {
         let (Some(event), Some(key)) = (event(change), key(change)) else { return };
         let nodes: BTreeSet<&String> = if *resource == NODES {
             self.nodes.get_key_value(&*key.name).map(|(node, _)| node).into_iter().collect()
-        } else if [SERVICES, RUNTIME_CLASSES].contains(resource) {
+        } else if *resource == SERVICES {
+            self.nodes.iter().filter(|(_, own)| own.wants_services).map(|(node, _)| node).collect()
+        } else if *resource == RUNTIME_CLASSES {
             self.nodes.keys().collect()
         } else if *resource == PERSISTENT_VOLUMES {
             let claims = change.old.iter().chain(&change.new).filter_map(|volume| storage::claim_of(volume));

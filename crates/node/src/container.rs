@@ -295,6 +295,11 @@ impl Container {
         [step, stop, hook, probes, resize, self.ready_at].into_iter().flatten().min()
     }
 
+    /// Whether one of its probes will run again.
+    pub(crate) fn is_probed(&self) -> bool {
+        self.probers.iter().any(Prober::is_active)
+    }
+
     /// Goes on as far as time lets it. `address` is the pod's.
     pub(crate) fn advance(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
         let now = context.now.mono;

@@ -101,6 +101,7 @@ pub struct FakeRuntime {
     containers: BTreeMap<ContainerId, Container>,
     /// The disk usage of every pod.
     stored: StorageUse,
+    has_had_load: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -171,6 +172,11 @@ impl FakeRuntime {
         self.containers.values().filter(|container| container.is_running()).count()
     }
 
+    /// Whether any pod has ever pretended a usage. Until then every answer to [`RuntimeCommand::Stats`] is empty.
+    pub fn has_had_load(&self) -> bool {
+        self.has_had_load
+    }
+
     /// Reads a changed pod's usage annotations, and ignores invalid ones.
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
         // Most pods say nothing, and need not be read for that.
@@ -182,6 +188,7 @@ impl FakeRuntime {
         let pairs = value["metadata"]["annotations"].as_object().into_iter().flatten();
         let annotations = pairs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
         let Ok(load) = pretence::load(&annotations) else { return };
+        self.has_had_load |= load.is_some();
         for (_, container) in self.containers.iter_mut().filter(|(id, _)| id.pod == *uid) {
             if container.load.map(|(load, _)| load) != load {
                 container.used_nanos = container.cpu_nanos(now);
@@ -286,6 +293,7 @@ impl FakeRuntime {
     fn create(&mut self, spec: &ContainerSpec, now: Now) -> Result<(), ContainerError> {
         let container = Container::new(spec, now).map_err(ContainerError::Create)?;
         let refused = self.script_of(&container).start.filter(|error| matches!(error, ContainerError::Create(_)));
+        self.has_had_load |= container.load.is_some();
         self.containers.insert(spec.id.clone(), container);
         refused.map_or(Ok(()), Err)
     }

@@ -355,10 +355,10 @@ impl PodWorker {
         self.report(context);
     }
 
-    /// Drops the decoded forms of the pod, unless an answer is about to need them.
+    /// Drops the decoded forms of the pod, unless an answer or the next probe is about to need them.
     pub(crate) fn rest(&mut self) {
         let starts = |c: &Container| matches!(c.step, ContainerStep::Creating { .. } | ContainerStep::Starting);
-        if !self.report.is_idle() || self.containers.iter().any(starts) {
+        if !self.report.is_idle() || self.containers.iter().any(|c| starts(c) || c.is_probed()) {
             return;
         }
         if let Some(pod) = Arc::get_mut(&mut self.pod) {

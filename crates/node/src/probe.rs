@@ -95,6 +95,11 @@ impl Prober {
         self.in_flight = None;
     }
 
+    /// Whether it has begun and not ended.
+    pub(crate) fn is_active(&self) -> bool {
+        self.next.is_some()
+    }
+
     pub(crate) fn next(&self) -> Option<Instant> {
         self.next.filter(|_| self.in_flight.is_none())
     }

@@ -29,7 +29,7 @@ impl ClusterBuilder {
 
     /// The range from which each node gets a /24 for its pods; 10.42.0.0/16 by default. Fake nodes need no room in it.
     ///
-    /// The cluster does not store the range: give the same one to every member at every start.
+    /// The cluster's first start decides. Later starts, joining members and restored backups keep that range, and refuse another.
     #[must_use]
     pub fn pod_range(mut self, network: Ipv4Addr, prefix: u8) -> Self {
         self.pod_range = Some((network, prefix));
@@ -41,6 +41,16 @@ impl ClusterBuilder {
         let usual = ServerOptions::default();
         let (pod_network, pod_prefix) = self.pod_range.unwrap_or((usual.pod_network, usual.pod_prefix));
         ServerOptions { pod_network, pod_prefix, ..usual }
+    }
+
+    /// Takes the range that the cluster has kept, and refuses a request for another.
+    pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
+        let asked = std::mem::replace(&mut self.pod_range, kept);
+        let ServerOptions { pod_network, pod_prefix, .. } = self.server_defaults();
+        if asked.is_some_and(|asked| asked != (pod_network, pod_prefix)) {
+            return Err(format!("the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"));
+        }
+        self.check_pod_range()
     }
 
     /// Refuses an unusable pod range.

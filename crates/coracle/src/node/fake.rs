@@ -28,6 +28,10 @@ impl FakeNode {
 
     /// Takes a command.
     pub(crate) fn command(&mut self, command: &RuntimeCommand, now: Now) {
+        // An empty answer would wake the agent a second time for each heartbeat.
+        if matches!(command, RuntimeCommand::Stats) && !self.runtime.has_had_load() {
+            return;
+        }
         for (after, event) in self.runtime.command(command, now) {
             self.due.set(self.next, now.mono + after);
             self.events.insert(self.next, event);

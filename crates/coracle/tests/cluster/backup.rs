@@ -196,3 +196,21 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
     let nothing = recover(&folder.path().join("elsewhere"), None).unwrap_err();
     assert!(nothing.to_string().ends_with("is no data directory of a cluster"), "{nothing}");
 }
+
+#[tokio::test]
+async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
+    let folder = tempfile::tempdir().unwrap();
+    let [data, new, file] = ["data", "new", "a.backup"].map(|name| folder.path().join(name));
+    let cluster = without_nodes().data_dir(&data).pod_range([10, 64, 0, 0].into(), 12).start().await.unwrap();
+    cluster.save_backup(&file, None).await.unwrap();
+    cluster.shutdown().await;
+    restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, None).unwrap();
+    for directory in [data, new] {
+        let cluster = without_nodes().data_dir(&directory).fake_nodes(1).start().await.unwrap();
+        assert_eq!(ask(&cluster, "/api/v1/nodes/fake-0").await.value()["spec"]["podCIDR"], "10.64.0.0/24");
+        cluster.shutdown().await;
+        let other = without_nodes().data_dir(&directory).pod_range([10, 80, 0, 0].into(), 12);
+        let error = other.start().await.unwrap_err();
+        assert_eq!(error.to_string(), "the cluster keeps its pod range 10.64.0.0/12: start without another");
+    }
+}

@@ -70,3 +70,10 @@ fn an_idle_pod_keeps_no_decoded_spec() {
     assert_eq!(h.running(), 2);
     assert!(!h.holds_decoded_spec());
 }
+
+#[test]
+fn a_pod_stays_decoded_between_its_probes() {
+    let mut h = node_with(|spec| spec["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}}));
+    h.advance(secs(35));
+    assert!(h.holds_decoded_spec());
+}
