@@ -33,8 +33,19 @@ fn write_value(value: &Value, out: &mut Vec<u8>) {
             }
             out.push(b']');
         }
+        Value::String(text) => write_text(text, out),
         scalar => serde_json::to_writer(out, scalar).expect("a scalar is written to memory"),
     }
+}
+
+fn write_text(text: &str, out: &mut Vec<u8>) {
+    // Few texts need escapes. The check has no early exit, so that the compiler vectorizes it.
+    if text.bytes().fold(0, |found, byte| found | u8::from(matches!(byte, ..b' ' | b'"' | b'\\'))) != 0 {
+        return serde_json::to_writer(out, text).expect("a text is written to memory");
+    }
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
+    out.push(b'"');
 }
 
 fn write_object(map: &Map<String, Value>, first: Option<&str>, out: &mut Vec<u8>) {
@@ -53,7 +64,7 @@ fn write_entries<'a>(entries: impl Iterator<Item = (&'a String, &'a Value)>, out
         if index > 0 {
             out.push(b',');
         }
-        serde_json::to_writer(&mut *out, key).expect("a key is written to memory");
+        write_text(key, out);
         out.push(b':');
         write_value(value, out);
     }

@@ -45,6 +45,11 @@ impl Fields {
     }
 }
 
+/// Parses a JSON text. One check of the whole text for UTF-8 is cheaper than the parser's check of each string.
+pub(crate) fn parse<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
+    serde_json::from_str(std::str::from_utf8(json).map_err(serde::de::Error::custom)?)
+}
+
 /// The first value of a text that starts with one, brackets and quotes included; nothing in it is decoded.
 pub(crate) fn first_value(json: &[u8]) -> Result<&[u8], serde_json::Error> {
     Reader::new(json).raw()

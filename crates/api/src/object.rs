@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Map, Value};
 
-use crate::fields::{depth, first_value};
+use crate::fields::{depth, first_value, parse};
 use crate::{Fields, Gvk, Metadata, ObjectKey, Revision, canonical_json, write_canonical_json};
 
 /// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The
@@ -182,7 +182,7 @@ impl Object {
 
     /// The object as a value, with `metadata.resourceVersion`, and with `kind` and `apiVersion` where `gvk` is given.
     pub fn value(&self, gvk: Option<&Gvk>) -> Value {
-        let mut value: Value = serde_json::from_slice(&self.text()).unwrap_or_else(|_| self.stand_in());
+        let mut value: Value = parse(&self.text()).unwrap_or_else(|_| self.stand_in());
         value["metadata"]["resourceVersion"] = Value::String(self.revision.to_string());
         if let (Some(gvk), Some(map)) = (gvk, value.as_object_mut()) {
             map.insert("kind".into(), Value::String(gvk.kind.to_string()));
@@ -205,7 +205,7 @@ impl Object {
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, DecodeError> {
         let mut bytes = Vec::new();
         self.write_json(None, &mut bytes);
-        serde_json::from_slice(&bytes).map_err(|source| DecodeError { key: self.key.clone(), source })
+        parse(&bytes).map_err(|source| DecodeError { key: self.key.clone(), source })
     }
 }
 

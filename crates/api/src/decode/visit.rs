@@ -333,7 +333,7 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
     let fields = &schema.get(id).fields;
     let length = context.path.len();
     let parent = context.parent;
-    let mut seen: Vec<&str> = Vec::with_capacity(8);
+    let mut seen: Vec<&Field> = Vec::with_capacity(8);
     let mut object = Map::new();
     while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
         let Some(field) = fields.get(key.as_ref()) else {
@@ -341,10 +341,10 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
             map.next_value::<IgnoredAny>()?;
             continue;
         };
-        if seen.contains(&field.name.as_str()) {
+        if seen.iter().any(|other| std::ptr::eq(*other, field)) {
             context.report("duplicate", &key);
         } else {
-            seen.push(&field.name);
+            seen.push(field);
         }
         context.enter(&field.name);
         context.fields.push(&field.name);

@@ -203,7 +203,7 @@ fn decode(raw: &[u8]) -> Result<Value, Error> {
     {
         return std::str::from_utf8(inside).map(Value::from).map_err(Error::custom);
     }
-    serde_json::from_slice(raw)
+    super::parse(raw)
 }
 
 fn early() -> Error {

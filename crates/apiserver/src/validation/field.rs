@@ -20,7 +20,7 @@ impl FieldPath {
     /// The path of a field below this one.
     #[must_use]
     pub fn child(&self, field: &str) -> Self {
-        if self.0.is_empty() { Self::new(field) } else { Self(format!("{}.{field}", self.0)) }
+        if self.0.is_empty() { Self::new(field) } else { Self([&self.0, ".", field].concat()) }
     }
 
     /// A field of a field: both names at once.
@@ -38,7 +38,7 @@ impl FieldPath {
     /// An entry of the map that this path leads to.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self(format!("{}[{key}]", self.0))
+        Self([&self.0, "[", key, "]"].concat())
     }
 
     /// Whether this is the root, before any field.

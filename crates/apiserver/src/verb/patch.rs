@@ -1,5 +1,7 @@
 //! PATCH: JSON patch, merge patch and strategic merge patch; server-side apply has a module of its own.
 
+use std::borrow::Cow;
+
 use coracle_api::decode::{DecodeError, decode_value};
 use coracle_api::patch as patches;
 use coracle_api::schema::TypeId;
@@ -83,11 +85,11 @@ pub(crate) fn patched(context: &Context<'_>, kind: Kind, before: &Value, type_id
     Ok(after)
 }
 
-fn body(request: &Request) -> Result<Value, Status> {
+fn body(request: &Request) -> Result<Cow<'_, Value>, Status> {
     Ok(match &request.body {
-        Body::Value(value) => value.clone(),
-        Body::Bytes(bytes) => patches::decode(bytes)?,
-        Body::Empty => patches::decode(b"")?,
+        Body::Value(value) => Cow::Borrowed(value),
+        Body::Bytes(bytes) => Cow::Owned(patches::decode(bytes)?),
+        Body::Empty => Cow::Owned(patches::decode(b"")?),
     })
 }
 
@@ -101,7 +103,7 @@ pub(crate) fn decoded(
 ) -> Result<Value, Status> {
     let refuse = |why: &DecodeError| -> Result<Value, Status> {
         let shown = match kind {
-            Kind::Strategic => patches::go_print(&body(context.request)?),
+            Kind::Strategic => patches::go_print(body(context.request)?.as_ref()),
             _ => patched.to_string(),
         };
         let message = format!("Invalid value: {}: {why}", Value::from(shown));
