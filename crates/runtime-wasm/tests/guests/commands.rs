@@ -6,7 +6,7 @@ use coracle_node::runtime::{
 };
 use coracle_runtime_wasm::WasmOptions;
 
-use crate::support::{POD, World, filler, spec};
+use crate::support::{POD, World, block_on, filler, spec};
 
 /// Writes a text to a descriptor and exits.
 fn says(text: &str, descriptor: u32, code: u32) -> String {
@@ -255,4 +255,20 @@ fn compiled_code_is_kept_and_used_again() {
     assert_eq!(world.exit(&spec("guest").id).code, 7);
     assert!(world.runtime.remove("guest").unwrap());
     assert_eq!(std::fs::read_dir(dir.path().join("compiled")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_large_image_compiles_at_its_import_without_a_pod() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
+    options.state_dir = Some(dir.path().to_owned());
+    let world = World::with(options);
+    let large = wat::parse_str(format!(r#"(module (func (export "_start") return {}))"#, filler())).unwrap();
+    world.runtime.import("guest", &large).unwrap();
+    block_on(async {
+        let mut looks = tokio::time::interval(std::time::Duration::from_millis(10));
+        while std::fs::read_dir(dir.path().join("compiled")).unwrap().next().is_none() {
+            looks.tick().await;
+        }
+    });
 }
