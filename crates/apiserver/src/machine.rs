@@ -6,9 +6,10 @@
 mod collection;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api::{Object, ObjectKey, Request, Response, Revision, Status};
-use coracle_base::{Now, Rng};
+use coracle_base::{Instant, Now, Rng};
 use coracle_store::{Applied, Refused, Transaction, View};
 
 use self::collection::Collection;
@@ -25,6 +26,8 @@ use crate::{Heartbeats, ServerOptions, answer, error};
 const RETRIES_MAX: u32 = 5;
 /// How often another generated name is tried.
 const NAME_RETRIES_MAX: u32 = 8;
+/// How long after its first wait a request may begin another. Kubernetes waits about as long for the ServiceAccount `default`.
+const WAITING_MAX: Duration = Duration::from_secs(2);
 
 /// The input that resumes a machine.
 #[derive(Debug)]
@@ -186,6 +189,8 @@ pub struct RequestMachine {
     stage: Stage,
     /// How often it has been run again.
     retries: u32,
+    /// When it first waited for a later view.
+    waiting_since: Option<Instant>,
     warnings: Vec<String>,
     /// A warning for the response, regardless of the outcome.
     notice: Option<String>,
@@ -242,6 +247,7 @@ impl RequestMachine {
             rng,
             stage: Stage::Idle,
             retries: 0,
+            waiting_since: None,
             warnings: Vec::new(),
             notice: None,
             annotations: Vec::new(),
@@ -275,7 +281,10 @@ impl RequestMachine {
                 }
                 self.run(view, now, false)
             }
-            (Stage::Waiting, Resume::Reached) => self.run(view, now, false),
+            (Stage::Waiting, Resume::Reached) => {
+                let waited = self.waiting_since.is_some_and(|since| now.mono.saturating_since(since) >= WAITING_MAX);
+                self.run(view, now, waited)
+            }
             (Stage::Waiting, Resume::NotReached) => self.run(view, now, true),
             (Stage::Proposed(pending), Resume::Settled(Ok(applied))) => self.applied(now, *pending, applied),
             (Stage::Proposed(pending), Resume::Settled(Err(refused))) => self.refused(view, now, *pending, refused),
@@ -354,6 +363,7 @@ impl RequestMachine {
             }
             (Step::WaitFor(revision), _) => {
                 self.stage = Stage::Waiting;
+                self.waiting_since.get_or_insert(now.mono);
                 Next::WaitFor(revision)
             }
             (Step::Propose(proposal), Some(routed)) => self.propose(*proposal, routed),

@@ -20,7 +20,7 @@ use crate::validation::field::{Causes, FieldPath};
 use crate::validation::pod_spec::{self, Owner};
 use crate::validation::system::each_container;
 
-pub(crate) use admission::{add_topology, admit};
+pub(crate) use admission::{add_topology, admit, lacks_default_account};
 #[cfg(test)]
 pub(crate) use defaults::default_spec;
 pub(crate) use defaults::{default_template, round_list};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::{DEPTH_MAX, Object, ObjectKey, Reason, Status, is_deeper_than};
+use coracle_api::{DEPTH_MAX, Object, ObjectKey, Reason, Revision, Status, is_deeper_than};
 use coracle_store::{Precondition, Settlement, Transaction, Write};
 use serde_json::{Map, Value};
 
@@ -62,6 +62,9 @@ pub(crate) fn propose(
     let stated_version = states_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
     context.strategy.default(&mut value);
+    if waits_for_account(context, &value) {
+        return Ok(Step::WaitFor(Revision(context.view.revision().0 + 1)));
+    }
     managed_fields::track(context, &mut value, None, options, change)?;
     if admission::mutates(context) {
         generated_name = mutate(context, &mut value, generated_name)?;
@@ -100,6 +103,16 @@ pub(crate) fn propose(
     }
     let finish = Finish::Written { code: 201, write: 0, shape: Shape::Object };
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name })))
+}
+
+/// A client's pod can reach a new namespace before the controller has made the ServiceAccount `default`. Kubernetes waits then, too.
+///
+/// Controllers do not wait: they retry, and their waiting requests could delay the one that makes the account.
+fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
+    context.resource.group_resource == coracle_api::resources::PODS
+        && !context.waited
+        && !context.request.user.name.starts_with("system:controller:")
+        && crate::kinds::pod::lacks_default_account(context.view, value)
 }
 
 /// Runs mutating admission, which sees the object before the server names and stamps it. Returns whether the name is generated.

@@ -7,6 +7,7 @@ mod behaviour;
 mod bounds;
 mod budgets;
 mod custom;
+mod default_account;
 mod external_ips;
 mod extras;
 mod harness;

@@ -64,6 +64,14 @@ fn look_up(context: &StrategyContext<'_>, resource: GroupResource, namespace: &s
     context.view.typed(&ObjectKey::new(resource, namespace, name))
 }
 
+/// Whether a new pod needs the ServiceAccount `default`, and its namespace has none.
+pub(crate) fn lacks_default_account(view: &View, pod: &Value) -> bool {
+    let namespace = text(&pod["metadata"], "namespace");
+    matches!(text(&pod["spec"], "serviceAccountName"), "" | "default")
+        && pod["metadata"]["annotations"].get(MIRROR).is_none()
+        && view.object(&ObjectKey::new(resources::SERVICE_ACCOUNTS, namespace, "default")).is_none()
+}
+
 fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     if pod["metadata"]["annotations"].get(MIRROR).is_some() {
         if text(&pod["spec"], "serviceAccountName").is_empty() {
