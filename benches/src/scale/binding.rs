@@ -16,7 +16,9 @@ use crate::{Report, Target};
 
 /// One pod's anti-affinity keeps the others off all nodes. Its deletion opens all nodes with a single write.
 pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
-    let cluster = &Cluster::builder().nodes(0).node_grace(GROUP_MAX).start().await?;
+    // Nodes that are not fake need a /24 each.
+    let cluster =
+        &Cluster::builder().nodes(0).pod_range([10, 128, 0, 0].into(), 9).node_grace(GROUP_MAX).start().await?;
     stream::iter(0..nodes).map(|number| make_node(cluster, number)).buffer_unordered(64).try_collect::<()>().await?;
     until_quiet().await?;
     progress(&format!("{nodes} nodes exist"));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use coracle_base::Timestamp;
 use coracle_node::{canonical_image_name, image_id};
 use serde::{Deserialize, Serialize};
@@ -276,12 +277,12 @@ impl ImageStore {
     /// # Errors
     ///
     /// When the store does not have them, or the disk fails.
-    pub fn contents(&self, digest: &str) -> Result<Arc<[u8]>, Error> {
+    pub fn contents(&self, digest: &str) -> Result<Bytes, Error> {
         if let Some(bytes) = self.lock().blobs.get(digest) {
-            return Ok(Arc::clone(bytes));
+            return Ok(Bytes::from_owner(Arc::clone(bytes)));
         }
         let path = self.blob_path(digest).unwrap_or_else(|| PathBuf::from(digest));
-        fs::read(&path).map(Arc::from).map_err(Error::io("read", path))
+        fs::read(&path).map(Bytes::from).map_err(Error::io("read", path))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

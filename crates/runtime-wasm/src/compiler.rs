@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use coracle_guest_contract::code_size;
 use coracle_guest_contract::offers::{self, Calls};
 use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
@@ -223,13 +224,13 @@ impl Compiler {
         Ok((Job { digest, flavor, calls, cost: code_size(&bytes) }, kept))
     }
 
-    fn contents(&self, digest: &str) -> Result<Arc<[u8]>, String> {
+    fn contents(&self, digest: &str) -> Result<Bytes, String> {
         self.images.contents(digest).map_err(|error| format!("{:#}", wasmtime::Error::new(error)))
     }
 
     fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
         let flavor = self.engines.quick(job.calls)?;
-        let compiled = MachineCode::compile(&flavor.engine, &self.contents(&job.digest)?, 0)?.load(&flavor.engine)?;
+        let compiled = MachineCode::compile(&flavor, &self.contents(&job.digest)?, 0)?.load(&flavor.engine)?;
         Program::new(flavor, &compiled)
     }
 
@@ -239,7 +240,7 @@ impl Compiler {
 
     fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
         let was_stored = self.images.has(&job.digest);
-        let code = MachineCode::compile(&job.flavor.engine, &self.contents(&job.digest)?, niceness)?;
+        let code = MachineCode::compile(&job.flavor, &self.contents(&job.digest)?, niceness)?;
         let compiled = self.files.keep(&job.flavor, &job.digest, &code);
         // An image that was removed during its compilation leaves no file.
         if was_stored && !self.images.has(&job.digest) {

@@ -36,6 +36,8 @@ const UNPOOLED_INSTANCES_MAX: u32 = 200;
 /// An engine with everything that guests may import.
 pub(crate) struct Flavor {
     pub(crate) engine: Engine,
+    /// The engine's settings without its pool, for an engine that only compiles.
+    pub(crate) compiling: Config,
     pub(crate) modules: wasmtime::Linker<Guest>,
     pub(crate) components: wasmtime::component::Linker<Guest>,
     /// Tells compiled code of this engine from any other's.
@@ -129,9 +131,14 @@ impl Flavor {
     fn new(pool: Option<u32>, metering: Metering, calls: Calls, compiler: Strategy) -> wasmtime::Result<Self> {
         let mut config = Config::new();
         config.strategy(compiler);
+        if compiler == Strategy::Winch {
+            // Cranelift still compiles the trampolines, and only a native debugger reads unwind tables.
+            config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows));
+        }
         let is_concurrent = calls == Calls::Concurrent;
         config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);
         config.epoch_interruption(true).consume_fuel(metering == Metering::On);
+        let compiling = config.clone();
         if let Some(instances) = pool {
             config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(instances)));
         }
@@ -155,7 +162,7 @@ impl Flavor {
             platform::link_concurrent(&mut components)?;
         }
         let compatibility = compatibility(&engine);
-        Ok(Self { engine, modules, components, compatibility })
+        Ok(Self { engine, compiling, modules, components, compatibility })
     }
 }
 

@@ -23,10 +23,13 @@ impl MachineCode {
     /// Compiles an image on threads of this niceness, which end with the compilation.
     ///
     /// In a shared pool a small image would wait for the functions of a large one. The allocator would also keep each thread's free memory.
-    pub(super) fn compile(engine: &Engine, image: &[u8], niceness: i32) -> Result<Self, String> {
+    pub(super) fn compile(flavor: &Flavor, image: &[u8], niceness: i32) -> Result<Self, String> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let compile =
-            || if is_component(image) { engine.precompile_component(image) } else { engine.precompile_module(image) };
+        let compile = || {
+            // An engine keeps its compiler's buffers, at the size of the largest function, for as long as it lives.
+            let engine = Engine::new(&flavor.compiling)?;
+            if is_component(image) { engine.precompile_component(image) } else { engine.precompile_module(image) }
+        };
         let compiled = ThreadPoolBuilder::new()
             .num_threads(cores.min(1 + image.len() / BYTES_A_THREAD))
             .thread_name(|_| "coracle-compile".to_owned())
