@@ -162,9 +162,9 @@ impl ClusterView {
         })
     }
 
-    /// The room that a pod takes; `None` if it has no node.
-    pub(crate) fn room_of(&self, pod: &ObjectKey) -> Option<&Resources> {
-        self.placed.get(pod).map(|(_, pod)| &pod.requests)
+    /// A pod as its node counts it; `None` if it has no node.
+    pub(crate) fn placed_pod(&self, pod: &ObjectKey) -> Option<&Arc<PodInfo>> {
+        self.placed.get(pod).map(|(_, pod)| pod)
     }
 
     pub(crate) fn placed(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {

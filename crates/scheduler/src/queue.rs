@@ -43,6 +43,8 @@ pub(crate) struct Queue {
     timers: DelayQueue<ObjectKey>,
     /// The pods that were taken or put aside since the last [`Self::wake_all`]. That call skips all others.
     wakeable: BTreeSet<ObjectKey>,
+    /// The pods aside whose affinity or spread depends on other pods.
+    waiting_for_pods: BTreeSet<ObjectKey>,
     next_order: u64,
 }
 
@@ -75,6 +77,7 @@ impl Queue {
             self.ready.remove(&(Reverse(entry.priority), entry.order));
             self.timers.remove(key);
             self.wakeable.remove(key);
+            self.waiting_for_pods.remove(key);
         }
     }
 
@@ -84,6 +87,7 @@ impl Queue {
             self.make_ready(&key);
         }
         let (_, key) = self.ready.pop_first()?;
+        self.waiting_for_pods.remove(&key);
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.place = Place::Deciding { changed: false };
             self.wakeable.insert(key.clone());
@@ -121,6 +125,18 @@ impl Queue {
         entry.place = Place::Aside;
         self.timers.set(key.clone(), if changed { now } else { until });
         self.wakeable.insert(key.clone());
+    }
+
+    /// Lets the next [`Self::wake_for_pods`] wake a pod that is aside.
+    pub(crate) fn wait_for_pods(&mut self, key: &ObjectKey) {
+        self.waiting_for_pods.insert(key.clone());
+    }
+
+    /// A pod got a node or other labels, or began to terminate.
+    pub(crate) fn wake_for_pods(&mut self, now: Instant) {
+        for key in std::mem::take(&mut self.waiting_for_pods) {
+            self.wake(&key, now);
+        }
     }
 
     /// Something changed that may help any pod.

@@ -84,7 +84,15 @@ impl Scheduler {
     /// Takes note of a change.
     pub fn observe(&mut self, change: &Change) {
         match (&change.old, &change.new) {
-            (_, Some(new)) => self.take(new),
+            (old, Some(new)) => {
+                self.take(new);
+                // The terms of any pod may select a namespace by its labels.
+                if new.key().resource == NAMESPACES
+                    && old.as_ref().is_some_and(|old| old.metadata().labels != new.metadata().labels)
+                {
+                    self.queue.wake_all(self.now);
+                }
+            }
             (Some(old), None) => self.lose(old.key()),
             (None, None) => {}
         }
@@ -184,12 +192,13 @@ impl Scheduler {
             self.pods.remove(key);
             self.assumed.remove(key);
             let node: Arc<str> = pod.node_name.as_str().into();
-            // A new pod may be the company that another pod waits for, and a resized pod may leave room.
-            let helps = self.cluster.room_of(key).map_or(pod.has_pod_terms(), |room| *room != pod.requests);
-            self.cluster.place(&pod, &node);
-            if helps {
-                self.queue.wake_all(self.now);
+            match self.cluster.placed_pod(key) {
+                // A resized pod may leave room.
+                Some(before) if before.requests != pod.requests => self.queue.wake_all(self.now),
+                Some(before) if before.labels == pod.labels && before.is_going == pod.is_going => {}
+                _ => self.queue.wake_for_pods(self.now),
             }
+            self.cluster.place(&pod, &node);
             return;
         }
         if self.assumed.get(key).is_some_and(|(assumed, _)| assumed.uid == pod.uid) {
@@ -234,8 +243,15 @@ impl Scheduler {
         }
     }
 
-    fn refuse(&mut self, pod: &PodInfo, message: String) -> Decision {
+    fn put_aside(&mut self, pod: &PodInfo) {
         self.queue.put_aside(&pod.key, self.now);
+        if !(pod.affinity.is_empty() && pod.anti_affinity.is_empty() && pod.spread.is_empty()) {
+            self.queue.wait_for_pods(&pod.key);
+        }
+    }
+
+    fn refuse(&mut self, pod: &PodInfo, message: String) -> Decision {
+        self.put_aside(pod);
         Decision::Unschedulable {
             pod: pod.key.clone(),
             uid: pod.uid.clone(),
@@ -273,6 +289,7 @@ impl Scheduler {
         let refusals = match self.find(pod, &volumes, rng) {
             Ok(node) => {
                 self.cluster.place(pod, &node);
+                self.queue.wake_for_pods(self.now);
                 if let Some(claim) = &volumes.pending {
                     let patches = self.cluster.node(&node).and_then(|node| volumes.patches(node));
                     return self.reserve(pod, claim, patches.unwrap_or_default(), reservation);
@@ -301,7 +318,7 @@ impl Scheduler {
                 (Some(pod.nominated_node.clone()).filter(|node| !node.is_empty()), Vec::new())
             }
         };
-        self.queue.put_aside(&key, self.now);
+        self.put_aside(pod);
         Decision::Unschedulable { pod: key, uid, message, nominated, victims }
     }
 }

@@ -274,6 +274,32 @@ fn anti_affinity_keeps_pods_apart_and_affinity_brings_them_together() {
 }
 
 #[test]
+fn a_waiting_pod_is_placed_once_its_companion_arrives_or_its_rival_gets_other_labels() {
+    let pod = |app: &str, node: &str| {
+        json!({"metadata": {"name": "x", "uid": "x", "labels": {"app": app}},
+            "spec": {"schedulerName": "default-scheduler", "nodeName": node}})
+    };
+    let term = json!({"labelSelector": {"matchLabels": {"app": "x"}}, "topologyKey": "kubernetes.io/hostname"});
+    for (kind, before, (app, node)) in [
+        ("podAffinity", None, ("x", "")),
+        ("podAffinity", None, ("x", "a")),
+        ("podAntiAffinity", Some("x"), ("z", "a")),
+    ] {
+        let mut c = Cluster::new();
+        c.node("a", json!({}));
+        if let Some(app) = before {
+            c.put(&pod_key("x"), &pod(app, "a"));
+        }
+        c.pod("y", json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}));
+        assert!(c.schedule()[0].starts_with("y: 0/1 nodes"));
+        c.put(&pod_key("x"), &pod(app, node));
+        c.schedule();
+        c.now = c.now.after(Duration::from_secs(2));
+        assert_eq!(c.schedule(), ["y -> a"], "{kind}");
+    }
+}
+
+#[test]
 fn spread_constraints_bound_the_skew() {
     let mut c = Cluster::new();
     c.node("a", json!({"metadata": {"labels": {"zone": "1"}}}));
