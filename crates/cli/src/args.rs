@@ -197,7 +197,7 @@ pub(crate) struct Network {
     /// The same over HTTPS, by default port 443
     #[arg(long, value_name = "WHERE", default_value = "", hide_default_value = true)]
     pub(crate) ingress_https: String,
-    /// The addresses of pods instead of 10.42.0.0/16, a /24 for each node; the cluster keeps the range of its first start
+    /// The addresses of pods instead of 10.42.0.0/16: /8 to /20, with a /24 for each node; the cluster keeps the range of its first start
     #[arg(long, value_name = "ADDR/BITS", value_parser = range)]
     pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
     /// Serve the cluster's DNS at this address, too

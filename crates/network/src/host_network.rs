@@ -55,7 +55,7 @@ struct Refusal(&'static str, String);
 /// Holds the host's network until the member stops. Where it cannot be had, a condition of the node says why, and it is tried again.
 pub async fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) {
     let unfenced = Unfenced::new(&plane);
-    let mut host = HostNetwork { plane, hands, known: BTreeMap::new(), told: None, unfenced };
+    let mut host = HostNetwork { plane, hands, known: BTreeMap::new(), told: None, logged: None, unfenced };
     host.run().await;
 }
 
@@ -85,6 +85,8 @@ struct HostNetwork {
     known: Known,
     /// The condition that was told last.
     told: Option<(bool, &'static str, String)>,
+    /// The message that was logged last. A member without a Node retries the condition for ever.
+    logged: Option<String>,
     unfenced: Unfenced,
 }
 
@@ -213,9 +215,10 @@ impl HostNetwork {
             return;
         }
         let (_, _, message) = told.as_ref().expect("it is something");
-        if holds {
+        let is_new = self.logged.replace(message.clone()).as_ref() != Some(message);
+        if is_new && holds {
             tracing::info!(reason, message, "the host's network is held");
-        } else {
+        } else if is_new {
             tracing::warn!(reason, message, "containers and the host do not reach Services");
         }
         let node = &self.plane.node;

@@ -78,6 +78,10 @@ impl Members {
 
     /// Takes over a newer look, and returns one line for each change.
     pub fn update(&mut self, mut newer: Self) -> Vec<String> {
+        // A restarted member lists only itself until it hears a leader, and no removal happens without a leader.
+        if newer.leader.is_none() && newer.items.len() < self.items.len() {
+            return Vec::new();
+        }
         let known = |id| self.items.iter().find(|member| member.id == id);
         // A new member is in the list before it runs. It is news once it answers.
         newer.items.retain(|member| member.role != Role::Away || known(member.id).is_some());
@@ -146,5 +150,11 @@ mod tests {
         assert!(known.update(members(1, &[Leader, Away])).iter().all(|line| !line.contains("laptop")));
         assert_eq!(known.update(members(1, &[Leader, Learner])), ["Member laptop has joined."]);
         assert_eq!(known.update(members(1, &[Leader]))[0], "Member laptop was removed.");
+    }
+
+    #[test]
+    fn the_short_list_of_a_restarting_member_is_no_news() {
+        let mut known = members(3, &[Follower, Follower, Leader]);
+        assert!(known.update(members(1, &[Follower])).is_empty());
     }
 }
