@@ -191,9 +191,6 @@ impl Network {
         ports: &[u16],
         service: &Arc<Service>,
     ) -> Result<Vec<OpenPort>, u16> {
-        let outside =
-            ports.iter().map(|port| self.outside(host, pod, *port, EVERYWHERE, Protocol::Tcp).map_err(|_| *port));
-        let outside = outside.collect::<Result<Vec<_>, u16>>()?;
         let mut inner = self.lock();
         if let Some(taken) = ports.iter().find(|port| inner.is_taken(pod, Protocol::Tcp, **port, EVERYWHERE)) {
             return Err(*taken);
@@ -201,7 +198,16 @@ impl Network {
         for port in ports {
             inner.insert(pod, Protocol::Tcp, *port, EVERYWHERE, &Holder::Service(Arc::clone(service)));
         }
-        Ok(outside.into_iter().flatten().collect())
+        drop(inner);
+        // The ports open last, so that their first client finds the service.
+        let outside =
+            ports.iter().map(|port| self.outside(host, pod, *port, EVERYWHERE, Protocol::Tcp).map_err(|_| *port));
+        let outside = outside.collect::<Result<Vec<_>, u16>>();
+        Ok(outside
+            .inspect_err(|_| self.release(pod, Protocol::Tcp, ports, EVERYWHERE))?
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// Opens a port in the network of another runtime's sandbox, where the pod has one. The error is told here.
@@ -266,7 +272,8 @@ impl Network {
         holder: &Holder,
     ) -> Option<Claim> {
         let protocol = if matches!(holder, Holder::Datagrams(_)) { Protocol::Udp } else { Protocol::Tcp };
-        let outside = self.outside(host, pod, port, sides, protocol).ok()?;
+        // A known port opens last, so that its first client finds the holder. The sandbox's kernel chooses any other port.
+        let outside = if port == 0 { self.outside(host, pod, port, sides, protocol).ok()? } else { None };
         let port = outside.as_ref().map_or(port, OpenPort::port);
         let mut inner = self.lock();
         let network = inner.pods.get(pod).cloned()?;
@@ -278,7 +285,11 @@ impl Network {
         };
         inner.insert(pod, protocol, port, sides, holder);
         drop(inner);
-        Some(Claim { network: Arc::clone(self), pod: pod.clone(), protocol, sides, port, outside })
+        let mut claim = Claim { network: Arc::clone(self), pod: pod.clone(), protocol, sides, port, outside };
+        if claim.outside.is_none() {
+            claim.outside = self.outside(host, pod, port, sides, protocol).ok()?;
+        }
+        Some(claim)
     }
 
     /// Connects within a pod: to a guest, or to another container in its sandbox.

@@ -44,6 +44,13 @@ struct Arrived {
 }
 
 impl Arrivals {
+    /// Begins to queue connections.
+    fn open(&self, backlog: usize) -> Backlog {
+        let (sender, queue) = mpsc::channel(backlog);
+        *self.queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        Arc::new(Mutex::new(queue))
+    }
+
     /// Queues a connection, and waits briefly if the backlog is full. `None`: the listener is gone, or has no room or memory.
     pub(crate) fn connect(
         &self,
@@ -160,6 +167,8 @@ enum State {
 struct Bound {
     at: SocketAddr,
     arrivals: Arc<Arrivals>,
+    /// The connections from before `listen`. In a shared sandbox the kernel accepts clients from `bind` on.
+    early: Option<Backlog>,
     claim: Claim,
 }
 
@@ -206,11 +215,12 @@ impl TcpSocket {
         }
         let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
         let arrivals = Arc::new(Arrivals { queue: Mutex::default(), memory: Arc::clone(&self.net.memory) });
+        let early = self.net.pod.is_shared.then(|| arrivals.open(self.backlog));
         let holder = Holder::Stream(Arc::clone(&arrivals));
         let claim =
             self.net.network.claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder).ok_or(Fault::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
-        self.state = State::Bound(Bound { at, arrivals, claim });
+        self.state = State::Bound(Bound { at, arrivals, early, claim });
         Ok(())
     }
 
@@ -250,13 +260,11 @@ impl TcpSocket {
     /// Begins to take connections.
     pub(crate) fn listen(&mut self) -> Result<Accepting, Fault> {
         match std::mem::replace(&mut self.state, State::New) {
-            State::Bound(bound) => {
-                let (sender, queue) = mpsc::channel(self.backlog);
-                *bound.arrivals.queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+            State::Bound(mut bound) => {
+                let queue = bound.early.take().unwrap_or_else(|| bound.arrivals.open(self.backlog));
                 if !bound.at.ip().is_loopback() {
                     self.net.platform.listens_on(bound.at.port());
                 }
-                let queue = Arc::new(Mutex::new(queue));
                 self.state = State::Listening { bound, _backlog: Arc::clone(&queue) };
                 Ok(Accepting { net: self.net.clone(), family: self.family, queue, ahead: None })
             }

@@ -5,7 +5,8 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use coracle_node::runtime::{
-    ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand, StreamSpec,
+    ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand, RuntimeKind, Sandbox,
+    StreamSpec,
 };
 
 use crate::support::{OTHER_POD, POD, World, block_on, exchange_over, spec};
@@ -60,6 +61,15 @@ fn serving(world: &World, pod: &str, container: &str, args: &[&str]) -> Containe
     let id = start(world, pod, container, args);
     world.wait_for_output(&id);
     id
+}
+
+#[test]
+fn a_client_that_a_shared_sandbox_accepts_before_the_guest_listens_is_answered() {
+    let (world, pod) = (world(), "7d1f5f2e-0000-4000-8000-000000000003");
+    world.send(RuntimeCommand::CreateSandbox(Sandbox::new(RuntimeKind::Container, pod.into(), [10, 42, 0, 7].into())));
+    serving(&world, pod, "main", &["serve", "0.0.0.0:7000"]);
+    let client = world.host.first_client.lock().unwrap().take().unwrap();
+    assert!(exchange_over(block_on(client.0).unwrap(), "hello\n").contains("heard \"hello\""));
 }
 
 #[test]

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_node::runtime::{
-    ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, LogStream, OpenError, ProbeAction, ProbeId,
-    ProbeResult, PullId, PullPolicy, Resolving, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind,
-    Sandbox, StreamSpec, Usage,
+    ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, LogStream, OpenError, OpenPort, ProbeAction,
+    ProbeId, ProbeResult, PullId, PullPolicy, Resolving, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
+    RuntimeKind, Sandbox, StreamSpec, Usage,
 };
 use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -31,6 +31,16 @@ pub(crate) struct Host {
     exists: OnceLock<mpsc::Sender<()>>,
     /// A connection to [`GATE`] waits here, and is refused.
     gate: Arc<Gate>,
+    pub(crate) first_client: Mutex<Option<FirstClient>>,
+}
+
+/// A client that connects at the moment when a port opens in a shared sandbox.
+pub(crate) struct FirstClient(pub(crate) Connecting);
+
+impl std::fmt::Debug for FirstClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("FirstClient")
+    }
 }
 
 /// A port that answers only when the test says so.
@@ -92,6 +102,13 @@ impl RuntimeHost for Host {
             Some(pod) => runtime.open(StreamSpec::Datagrams { pod, port: to.port(), from }),
             None => Box::pin(std::future::ready(Err(OpenError("no route to host".to_owned())))),
         }
+    }
+
+    fn open_port(&self, pod: &Uid, at: SocketAddr, _datagrams: bool) -> std::io::Result<OpenPort> {
+        let runtime = self.runtime.get().and_then(Weak::upgrade).unwrap();
+        let spec = StreamSpec::Port { pod: pod.clone(), port: at.port(), from: None };
+        *self.first_client.lock().unwrap() = Some(FirstClient(runtime.open(spec)));
+        Ok(OpenPort::new(at.port(), ()))
     }
 
     fn resolve(&self, _from: &Uid, name: &str) -> Resolving {
