@@ -206,7 +206,7 @@ impl Manager {
         (self.queue.len(), self.in_flight.len())
     }
 
-    /// Asks the watches about an object. `metadata_was_seen` skips those that would repeat their last answer.
+    /// Asks the watches about an object. `metadata_was_seen` skips each watch that would repeat its last answer.
     fn wake(&mut self, view: &View, object: &Object, metadata_was_seen: bool) {
         let resource = &object.key().resource;
         if !self.interested.contains_key(resource) {

@@ -97,7 +97,7 @@ impl Workload<'_> {
         pods
     }
 
-    /// Releases `pods` and those that no longer match, and adopts matching orphans.
+    /// Releases `pods` and each pod that no longer matches, and adopts matching orphans.
     fn transfers(
         &self,
         index: &PodIndex,
