@@ -1,0 +1,134 @@
+#!/usr/bin/env bash
+# build-times.sh [ROW...]: measures builds and tests in fresh clones of HEAD, and prints wall and processor time. All rows take hours.
+#
+#   ci-cold     .ci/run with an empty cache, tools included
+#   ci-warm     .ci/run in another clone, after a change in one crate (CRATE, default: apiserver)
+#   test-cold   cargo test --workspace, nothing built before
+#   test-warm   the same, built before
+#   up          cargo run --release -- up -f examples/web/, until the pods are Ready
+#   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
+#   embed-wasm  the same with it
+#   edit        one line changed in apiserver, until that crate's tests have run
+#   dist        the build of profile dist, and the size of its binary
+#
+# A warm row prepares itself unless its cold row ran before. Processor time excludes Docker Engine and its containers.
+# The builds need room in TMPDIR. Only the logs stay there.
+set -euo pipefail
+
+ROWS=(ci-cold ci-warm test-cold test-warm up embed embed-wasm edit dist)
+[ $# -gt 0 ] || set -- "${ROWS[@]}"
+for row; do
+  [[ " ${ROWS[*]} " == *" $row "* ]] || { echo "there is no row $row: ${ROWS[*]}" >&2 && exit 2; }
+done
+
+TOP=$(git -C "$(dirname "${BASH_SOURCE[0]}")" rev-parse --show-toplevel)
+LOGS=$(mktemp -d "${TMPDIR:-/tmp}/coracle-build-times.XXXXXX")
+WORK=$LOGS/work
+trap 'rm -rf "$WORK"' EXIT
+unset CARGO_TARGET_DIR CORACLE_CI_TARGET RUSTC_WRAPPER
+export CORACLE_CI_CACHE=$WORK/cache
+failed=0
+
+logged() { "$@" >>"$LOGS/$row.log" 2>&1; }
+
+prepare() { logged "$@" || { echo "$row: the preparation FAILED: $*" && failed=1; }; }
+
+measure() {
+  local TIMEFORMAT='%R %U %S' times result=passed
+  times=$({ time logged "$@"; } 2>&1) || { result=FAILED && failed=1; }
+  LC_ALL=C awk -v row="$row" -v result="$result" '{
+    printf "%-10s  wall %5.0f s (%4.1f min)  processor %5.0f s  %s\n", row, $1, $1 / 60, $2 + $3, result }' <<<"$times"
+}
+
+# clone NAME: enters a fresh clone, and removes the last one with its builds. No row measures the download of the locked crates.
+clone() {
+  cd "$LOGS"
+  rm -rf "$WORK/clones"
+  git clone --quiet "$TOP" "$WORK/clones/$1"
+  cd "$WORK/clones/$1"
+  export CARGO_BUILD_TARGET_DIR=$PWD/target
+  prepare cargo fetch --locked
+}
+
+change() { printf '\nconst _: &str = "changed";\n' >>"crates/$1/src/lib.rs"; }
+
+# `up` asks for Ctrl-C when the pods are Ready. The data and its key stay out of the user's home.
+until_ready() {
+  XDG_DATA_HOME=$PWD/target/data XDG_CONFIG_HOME=$PWD/target/config KUBECONFIG=$PWD/target/kubeconfig \
+    cargo run --release -- up -f examples/web/ >up.log 2>&1 &
+  local pid=$!
+  while kill -0 "$pid" && ! grep -q 'Press Ctrl-C' up.log; do sleep 0.5; done
+  cat up.log
+  kill "$pid" && wait "$pid"
+}
+
+# embed FEATURES: a crate outside the workspace, so without its lock file and its profiles.
+embed() {
+  clone coracle
+  mkdir -p ../mine/src
+  cp rust-toolchain.toml ../mine
+  cd ../mine
+  cat >Cargo.toml <<END
+[package]
+name = "mine"
+edition = "2024"
+
+[dependencies]
+coracle = { path = "../coracle/crates/coracle", default-features = false, features = [$1] }
+k8s-openapi = { version = "0.29", features = ["v1_36"] }
+tokio = { version = "1", features = ["macros", "rt"] }
+END
+  cat >src/lib.rs <<END
+#[tokio::test]
+async fn a_cluster_starts() {
+    coracle::Cluster::builder().nodes(0).fake_nodes(1).start().await.unwrap().shutdown().await;
+}
+END
+  prepare cargo fetch
+  measure cargo test
+  printf '%-10s  %s crates\n' "$row" "$(grep -c 'Compiling ' "$LOGS/$row.log")"
+}
+
+echo "commit $(git -C "$TOP" rev-parse --short HEAD), $(nproc) processors, logs in $LOGS"
+for row; do
+  case $row in
+    ci-cold)
+      rm -rf "$CORACLE_CI_CACHE"
+      clone ci
+      measure .ci/run
+      ;;
+    ci-warm)
+      [ -d "$CORACLE_CI_CACHE" ] || { clone ci && prepare .ci/run; }
+      clone changed
+      change "${CRATE:-apiserver}"
+      measure .ci/run
+      ;;
+    test-cold)
+      clone test
+      measure cargo test --workspace
+      ;;
+    test-warm)
+      # A whole run, because the tests build their guests.
+      [ -d "$WORK/clones/test" ] || { clone test && prepare cargo test --workspace; }
+      measure cargo test --workspace
+      ;;
+    up)
+      clone up
+      measure until_ready
+      ;;
+    embed) embed '"client"' ;;
+    embed-wasm) embed '"client", "wasm"' ;;
+    edit)
+      clone edit
+      prepare cargo test --package coracle-apiserver --no-run
+      change apiserver
+      measure cargo test --package coracle-apiserver
+      ;;
+    dist)
+      clone dist
+      measure cargo build --profile dist
+      printf '%-10s  %s bytes\n' "$row" "$(wc -c <target/dist/coracle)"
+      ;;
+  esac
+done
+exit "$failed"
