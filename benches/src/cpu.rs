@@ -1,4 +1,4 @@
-//! The accuracy of CPU limits, and the effect of spinning guests on the API's latency.
+//! The accuracy of CPU limits, their cost, the effect of CPU requests, and the effect of spinning guests on the API's latency.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::client::{self, Reads, Version, Work};
 use crate::load::Measured;
-use crate::objects::{PODS, post, send, until_gone};
+use crate::objects::{PODS, count, post, send, until_gone};
 use crate::report::CpuTime;
 use crate::{Report, Target};
 
@@ -20,6 +20,13 @@ const SETTLED: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/spin:1";
 const SPIN: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (loop $again (br $again))))"#;
+const COUNTS_IMAGE: &str = "example.com/counts:1";
+/// A fixed amount of work.
+const COUNTS: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (local $done i32)
+  (loop $again
+    (br_if $again (i32.lt_u (local.tee $done (i32.add (local.get $done) (i32.const 1))) (i32.const 200000000))))))"#;
+/// The loops for each core that compete with that work.
+const RIVALS_EACH: usize = 3;
 /// The limits, in thousandths of a core. The bench measures the small one in time, and the others as a share.
 const SMALL: u32 = 10;
 const LIMITS: [u32; 4] = [100, 300, 500, 900];
@@ -29,7 +36,7 @@ const READS: usize = 5_000;
 /// A busy loop limited to half a core, over ten seconds: the time of the whole process.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::builder().image(IMAGE, SPIN.as_bytes()).start().await?;
-    let used = used(&cluster, 500, CpuTime::of_all).await?;
+    let (used, _) = used(&cluster, 500, CpuTime::of_all).await?;
     report.figure("a busy loop limited to 500m: off by", off(used, 500), "%", Target::AtMost(3.0));
     cluster.shutdown().await;
     Ok(())
@@ -40,18 +47,61 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
     let address = ([127, 0, 0, 1], 0).into();
     let cluster = Cluster::builder().image(IMAGE, SPIN.as_bytes()).listen(address).start().await?;
-    let small = used(&cluster, SMALL, CpuTime::of_guests).await?;
+    let (small, _) = used(&cluster, SMALL, CpuTime::of_guests).await?;
     let wanted = WATCHED.as_secs_f64() * f64::from(SMALL) / 1e3;
     let what = format!("a busy loop limited to {SMALL}m, over ten seconds: off by");
     report.figure(&what, (small * WATCHED.as_secs_f64() - wanted).abs() * 1e3, "ms", Target::AtMost(10.0));
     for limit in LIMITS {
-        let used = used(&cluster, limit, CpuTime::of_guests).await?;
+        let (used, beside) = used(&cluster, limit, CpuTime::of_guests).await?;
         let what = format!("a busy loop limited to {limit}m, over ten seconds: off by");
         report.figure(&what, off(used, limit), "%", Target::AtMost(5.0));
+        report.figure("  processor time of the other threads", beside * 1e3, "ms/s", Target::None);
     }
+    idle(report).await?;
     answers(report, &cluster).await?;
     cluster.shutdown().await;
+    requests(report).await
+}
+
+/// The cost of a node whose guests have ended. Its ticker should sleep.
+async fn idle(report: &mut Report) -> anyhow::Result<()> {
+    tokio::time::sleep(SETTLED).await;
+    let (cpu, started) = (CpuTime::of_all()?, Instant::now());
+    tokio::time::sleep(WATCHED / 4).await;
+    let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
+    report.figure("processor time while no guest runs", used * 1e3, "ms/s", Target::None);
     Ok(())
+}
+
+/// The same work with and without a CPU request, while loops without a request fill every core.
+async fn requests(report: &mut Report) -> anyhow::Result<()> {
+    let cluster =
+        Cluster::builder().image(IMAGE, SPIN.as_bytes()).image(COUNTS_IMAGE, COUNTS.as_bytes()).start().await?;
+    // The first pod compiles the image.
+    work(&cluster, "first", &json!({})).await?;
+    for number in 0..RIVALS_EACH * std::thread::available_parallelism()?.get() {
+        spin(&cluster, &format!("spin-{number}"), &json!({})).await?;
+    }
+    let without = work(&cluster, "without", &json!({})).await?;
+    let with = work(&cluster, "with", &json!({"requests": {"cpu": "500m"}})).await?;
+    let what = "work on busy cores: a request of 500m speeds it up by";
+    report.figure(what, without.div_duration_f64(with), "times", Target::None);
+    cluster.shutdown().await;
+    Ok(())
+}
+
+/// The time from the creation of a pod that counts until it has succeeded.
+async fn work(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Result<Duration> {
+    let mut pod = pod(name, resources);
+    pod["spec"]["containers"][0]["image"] = json!(COUNTS_IMAGE);
+    pod["spec"]["restartPolicy"] = json!("Never");
+    let (succeeded, started) = (format!("metadata.name={name},status.phase=Succeeded"), Instant::now());
+    send(cluster, post(PODS, pod)).await?;
+    while count(cluster, PODS, ("fieldSelector", succeeded.as_str())).await? == 0 {
+        ensure!(started.elapsed() < PATIENCE, "the pod {name} has not succeeded");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(started.elapsed())
 }
 
 /// How far a share of a core is from a limit, in hundredths of the limit.
@@ -73,17 +123,18 @@ async fn spin(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
     Ok(cluster.wait_for(&format!("pod/{name}"), "Ready", PATIENCE).await?)
 }
 
-/// The share of a core that a loop has with this limit, by a clock of processor time.
-async fn used(cluster: &Cluster, limit: u32, clock: fn() -> anyhow::Result<CpuTime>) -> anyhow::Result<f64> {
+/// The share of a core that a loop has with this limit, by a clock of processor time, and the share of the threads that do not spin.
+async fn used(cluster: &Cluster, limit: u32, clock: fn() -> anyhow::Result<CpuTime>) -> anyhow::Result<(f64, f64)> {
     spin(cluster, "spin", &json!({"limits": {"cpu": format!("{limit}m")}})).await?;
     tokio::time::sleep(SETTLED).await;
-    let (cpu, started) = (clock()?, Instant::now());
+    let (cpu, others, started) = (clock()?, CpuTime::beside_spinning()?, Instant::now());
     tokio::time::sleep(WATCHED).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
+    let beside = others.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     let path = format!("{PODS}/spin");
     send(cluster, Request::new(Method::Delete, &*path, UserInfo::default())).await?;
     until_gone(cluster, &path).await?;
-    Ok(used)
+    Ok((used, beside))
 }
 
 /// A small object, read again and again over one connection by another process: while nothing runs, and while every core spins.

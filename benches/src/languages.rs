@@ -1,6 +1,7 @@
 //! The first start of a program in each language: the table of `docs/guests/README.md`.
 //!
-//! It measures the binary that `CORACLE_BENCH_PROGRAM` names, so two versions can be compared. It needs kubectl and the examples' toolchains.
+//! It measures the binary that `CORACLE_BENCH_PROGRAM` names, so two versions can be compared. It needs kubectl and the examples' toolchains:
+//! Go, clang with lld and wasi-libc, and the Python packages `ziglang` and `componentize-py`.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -17,13 +18,15 @@ use crate::objects::PODS;
 use crate::report::{process_cpu, process_memory};
 use crate::{Report, Target};
 
-/// The folders of `examples/guests/hello` whose programs print a line at their start, with the target for that line in milliseconds.
-const EXAMPLES: [(&str, Target); 6] = [
+/// The examples of `examples/guests/hello/build` whose programs print a line at their start, with the target for that line in milliseconds.
+const EXAMPLES: [(&str, Target); 8] = [
     ("go-job", Target::AtMost(800.0)),
     ("go", Target::None),
     ("python", Target::AtMost(3_500.0)),
     ("c", Target::None),
+    ("c-clang", Target::None),
     ("zig", Target::None),
+    ("rust-wasip1", Target::None),
     ("rust-net", Target::None),
 ];
 const PATIENCE: Duration = Duration::from_mins(10);
@@ -160,12 +163,15 @@ impl Node {
             if self.starts(&format!("limit-{limit}"), limit).await? { enough = limit } else { too_little = limit }
         }
         report.figure("  the least limits.memory for that line", enough as f64 / MIB, "MiB", Target::None);
+        // The pods of the search leave free memory behind, which would hide the cost of the next ones.
+        sleep(SETTLED).await;
         let memory = resident()?;
         for number in 0..IDLE_PODS {
-            self.starts(&format!("idle-{number}"), 2 * enough).await?;
+            ensure!(self.starts(&format!("idle-{number}"), 2 * enough).await?, "a further pod does not start");
         }
+        sleep(SETTLED).await;
         report.figure(
-            "  resident memory of a further pod",
+            "  resident memory of a further idle pod (of a job: a finished pod)",
             (resident()? - memory) / f64::from(IDLE_PODS),
             "MiB",
             Target::None,

@@ -69,6 +69,9 @@ struct Started {
 /// The member's program: its order on standard input, one line when it runs, and then nothing until it is killed.
 #[expect(clippy::print_stdout, reason = "its answer to the process that started it")]
 pub fn main() -> anyhow::Result<()> {
+    // `RUST_LOG=coracle=info` shows slow steps, slow syncs and changes of the leader.
+    let filter = tracing_subscriber::EnvFilter::from_default_env();
+    let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).try_init();
     let mut text = String::new();
     std::io::stdin().lock().read_line(&mut text)?;
     let order: Order = serde_json::from_str(&text)?;

@@ -86,6 +86,11 @@ impl CpuTime {
         Self::of(|name| matches!(name, "coracle-service" | "coracle-guest" | "coracle-spins"))
     }
 
+    /// The CPU time of all threads but those of spinning guests.
+    pub(crate) fn beside_spinning() -> anyhow::Result<Self> {
+        Self::of(|name| name != "coracle-spins")
+    }
+
     fn of(counts: fn(&str) -> bool) -> anyhow::Result<Self> {
         Ok(Self { counts, before: threads(counts)? })
     }

@@ -30,6 +30,7 @@ mod hostile;
 mod members;
 mod pods;
 mod shared;
+mod stores;
 mod watchers;
 mod writers;
 
@@ -233,6 +234,7 @@ impl<'a> Run<'a> {
         let writers = (0..arguments.clients)
             .map(|id| self.spawn(Writer::new(shared(), seeds.u64(..), id, told.clone()).run(rest)))
             .collect();
+        self.runtime.spawn(stores::report(shared(), members.clusters()[0].pid()));
         let home = members.clusters()[0].directory();
         self.spawn(pods::change(shared(), seeds.fork()));
         for _ in 0..arguments.clients {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, User};
+use crate::harness::{Cluster, User, python_component};
 use crate::tests;
 
 tests! {
@@ -106,7 +106,10 @@ fn a_program_in_python_is_a_pod() {
     let main = "import sys; from componentize_py import script; sys.exit(script())";
     let world = ["-d", interfaces.to_str().expect("a path is UTF-8"), "-w", "wasi:cli/command@0.2.12"];
     let rest = ["componentize", "app", "-o", "python.wasm"];
-    build(cluster.directory(), &[&["-c", main][..], &world, &rest].concat());
+    let arguments = [&["-c", main][..], &world, &rest].concat();
+    // The path of the interfaces names their version.
+    let inputs = format!("{arguments:?}{PYTHON}");
+    python_component("job", &inputs, &cluster.path("python.wasm"), || build(cluster.directory(), &arguments));
     run(&cluster, "python", "Succeeded");
     assert_eq!(cluster.kubectl("logs python"), "Python says hello to you\ngood morning\n");
 }

@@ -1,10 +1,11 @@
 //! The programs of `docs/guests`, built by their own toolchains and run as pods.
 
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Embedded, User, eventually};
+use crate::harness::{Cluster, Embedded, User, eventually, python_component};
 use crate::tests;
 
 tests! {
@@ -18,16 +19,29 @@ tests! {
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
+fn build(example: &str, file: &Path) {
+    let mut script = Command::new(format!("{TOP}/examples/guests/hello/build"));
+    script
+        .env("CARGO_TARGET_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/hello"))
+        .env_remove("CARGO_ENCODED_RUSTFLAGS");
+    let built = script.arg(example).arg(file).output().expect("the script runs");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+}
+
 /// Checks that a page shows an example's source, builds the example, and creates its pod.
 fn launch(cluster: &User, page: &str, source: &str) {
     let read = |path: String| std::fs::read_to_string(path).expect("the file is in the repository");
     let shown = read(format!("{TOP}/docs/guests/{page}.md"));
     assert!(shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))), "{page}.md differs from {source}");
     let (name, _) = source.split_once('/').expect("an example has a folder");
-    let mut build = Command::new(format!("{TOP}/examples/guests/hello/build"));
-    build.env("CARGO_TARGET_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/hello")).env_remove("CARGO_ENCODED_RUSTFLAGS");
-    let built = build.arg(name).arg(cluster.path("hello.wasm")).output().expect("the script runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let file = cluster.path("hello.wasm");
+    if name == "python" {
+        let inputs =
+            ["build", source, "python/app.wit"].map(|input| read(format!("{TOP}/examples/guests/hello/{input}")));
+        python_component("hello", &inputs.concat(), &file, || build(name, &file));
+    } else {
+        build(name, &file);
+    }
     let image = format!("test/{name}:v1");
     cluster.coracle(&["image", "import", &image, "hello.wasm"]).ok();
     let container = json!({"name": "main", "image": image, "ports": [{"containerPort": 8080}]});

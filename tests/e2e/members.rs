@@ -5,6 +5,7 @@ use crate::tests;
 
 tests! {
     any_member_answers_and_any_of_them_may_lead: [Kubectl],
+    stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another: [Kubectl],
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
@@ -45,6 +46,16 @@ fn any_member_answers_and_any_of_them_may_lead() {
     announced("back");
     let unknown = cluster.coracle(&["members", "transfer-leader", "9"]).fails();
     assert_eq!(unknown, "error: there is no such member; `coracle members` shows those that there are\n");
+}
+
+fn stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another() {
+    let cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
+    cluster.coracle(&["members", "transfer-leader", "1"]).ok();
+    cluster.coracle(&["kubeconfig", "--server", "2"]).ok();
+    let stopped = cluster.coracle(&["members", "stop", "2"]);
+    assert!(stopped.stderr.contains("`coracle kubeconfig --server 1` switches"), "{stopped:?}");
+    cluster.coracle(&["kubeconfig", "--server", "1"]).ok();
+    cluster.kubectl("get namespaces");
 }
 
 /// The address of each member, as `coracle up` says.

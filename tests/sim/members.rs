@@ -263,8 +263,10 @@ fn equal_seeds_give_equal_runs_with_several_members() {
     let run = |seed| {
         let mut c = TestCluster::members(3).nodes(1).seed(seed).build();
         c.weather(Weather { loss: 20, duplicates: 20, delay: std::time::Duration::from_millis(10) });
-        put(&mut c, "a", 1);
         let leader = c.who(Who::Leader);
+        // The weather may lose a forwarded write, which no member sends twice.
+        let ticket = c.via(leader).put("a", 1);
+        assert!(matches!(c.wait(ticket), Outcome::Acknowledged(_)));
         c.crash(leader);
         c.advance(secs(3));
         c.restart(leader);

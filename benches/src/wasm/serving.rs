@@ -124,6 +124,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         serve(&api, &format!("hello{version}"), &image(version), port).await?;
         ways.push(Way::new(&format!("a service of WASI 0.{version}"), at(port)));
     }
+    let services = ways.len();
     let mut others = vec![("native".to_owned(), "a native server".to_owned(), native.address)];
     for (version, peer) in [2, 3].into_iter().zip(&peers) {
         match peer {
@@ -158,6 +159,9 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             way.measured.push(took.with_context(|| way.what.clone())?);
         }
     }
+    for way in &ways[..services] {
+        costs(report, &member, way).await?;
+    }
     let mut rates = BTreeMap::new();
     for Way { what, measured, .. } in ways {
         let measured = middle(measured);
@@ -177,6 +181,19 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
                 report.figure(&format!("{ours} beside {other}"), rate / base, "", target);
             }
         }
+    }
+    Ok(())
+}
+
+/// The node's processor time for a request. A single connection shows the cost of waking threads, which many connections hide.
+async fn costs(report: &mut Report, member: &Member, way: &Way) -> anyhow::Result<()> {
+    for (connections, requests) in [(1, REQUESTS / 4), (CONNECTIONS, REQUESTS / 2)] {
+        let before = member.cpu()?;
+        let measured = requests_to(way.address, connections, requests, true).await?;
+        let each = member.cpu()?.saturating_sub(before).as_secs_f64() / requests as f64;
+        report.figure(&format!("{}, {connections} at a time", way.what), measured.rate, "/s", Target::None);
+        report.time("  99 % within", measured.quantile(0.99), Target::None);
+        report.figure("  the node's processor time for each", each * 1e6, "us", Target::None);
     }
     Ok(())
 }

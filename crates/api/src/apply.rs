@@ -28,7 +28,8 @@ use self::typed::{Spec, field_set};
 pub use check::Misfit;
 pub use field_set::FieldSet;
 pub use managed_fields::{
-    Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_update, track_update_across,
+    Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_status, track_update,
+    track_update_across,
 };
 pub use mutation::mutate;
 pub use path::{PathElement, Scalar};

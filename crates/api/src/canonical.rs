@@ -3,7 +3,13 @@
 //! It does not depend on `serde_json`'s features. Another crate of the build may turn on `preserve_order`, and two
 //! members must write the same bytes for the same object.
 
+use std::sync::LazyLock;
+
 use serde_json::{Map, Value};
+
+/// Whether `serde_json` sorts every map, as it does without `preserve_order`.
+static MAPS_ARE_SORTED: LazyLock<bool> =
+    LazyLock::new(|| Map::from_iter(["b", "a"].map(|key| (key.to_owned(), Value::Null))).keys().is_sorted());
 
 /// The canonical bytes of an object.
 pub fn canonical_json(value: &Value) -> Vec<u8> {
@@ -20,7 +26,7 @@ pub fn write_canonical_json(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-fn write_value(value: &Value, out: &mut Vec<u8>) {
+pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Object(map) => write_object(map, None, out),
         Value::Array(items) => {
@@ -38,7 +44,7 @@ fn write_value(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-fn write_text(text: &str, out: &mut Vec<u8>) {
+pub(crate) fn write_text(text: &str, out: &mut Vec<u8>) {
     // Few texts need escapes. The check has no early exit, so that the compiler vectorizes it.
     if text.bytes().fold(0, |found, byte| found | u8::from(matches!(byte, ..b' ' | b'"' | b'\\'))) != 0 {
         return serde_json::to_writer(out, text).expect("a text is written to memory");
@@ -49,8 +55,7 @@ fn write_text(text: &str, out: &mut Vec<u8>) {
 }
 
 fn write_object(map: &Map<String, Value>, first: Option<&str>, out: &mut Vec<u8>) {
-    // Most maps are in order already: that of `serde_json` is sorted but with that feature.
-    if first.is_none() && map.keys().is_sorted() {
+    if first.is_none() && (*MAPS_ARE_SORTED || map.keys().is_sorted()) {
         return write_entries(map.iter(), out);
     }
     let mut entries: Vec<(&String, &Value)> = map.iter().collect();

@@ -15,12 +15,14 @@ use serde_json::Value;
 use crate::go_json;
 use crate::schema::{Schema, Shape, TypeId};
 
+mod in_place;
 mod prune;
 mod scalar;
 #[cfg(test)]
 mod tests;
 mod visit;
 
+pub use in_place::decode_owned;
 pub use scalar::float;
 use visit::{Context, Key, Seed};
 

@@ -2,10 +2,14 @@
 //!
 //! Use it for a few fields of many objects. To use a whole object, decode it.
 
+mod layout;
+mod outline;
 mod reader;
 
 use serde_json::Value;
 
+pub(crate) use self::layout::{Layout, Parts};
+pub use self::outline::Outline;
 use self::reader::Reader;
 
 /// Which fields to read. Elements of a list are all read alike.
@@ -28,7 +32,12 @@ impl Fields {
     ///
     /// When the text ends early, or a selected part is not JSON.
     pub fn read(self, json: &[u8]) -> Result<Value, serde_json::Error> {
-        let mut reader = Reader::new(json);
+        self.read_with(json, Parts::default())
+    }
+
+    /// [`Self::read`], which jumps over the known parts of the text.
+    pub(crate) fn read_with(self, json: &[u8], parts: Parts<'_>) -> Result<Value, serde_json::Error> {
+        let mut reader = Reader::with(json, parts);
         let value = reader.value(self)?;
         reader.end()?;
         Ok(value.unwrap_or_default())
@@ -53,6 +62,11 @@ pub(crate) fn parse<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T, se
 /// The first value of a text that starts with one, brackets and quotes included; nothing in it is decoded.
 pub(crate) fn first_value(json: &[u8]) -> Result<&[u8], serde_json::Error> {
     Reader::new(json).raw()
+}
+
+/// The texts of the items of a list; nothing in them is decoded.
+pub(crate) fn items(json: &[u8]) -> Result<Vec<&[u8]>, serde_json::Error> {
+    Reader::new(json).items()
 }
 
 /// How many levels a JSON text nests: a scalar has none, `{}` one. Nothing in it is decoded.

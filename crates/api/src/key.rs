@@ -77,10 +77,14 @@ impl GroupResource {
     }
 }
 
-/// Orders as `str` does. Every lookup compares resources, and most names are empty or the same constant, which needs no `memcmp`.
+/// Orders as `str` does. Every lookup compares resources, and most need no `memcmp`: they are empty, identical or start differently.
 #[inline]
-fn compare(a: &str, b: &str) -> Ordering {
-    if a.is_empty() || b.is_empty() || a.as_ptr() == b.as_ptr() { a.len().cmp(&b.len()) } else { a.cmp(b) }
+pub(crate) fn compare(a: &str, b: &str) -> Ordering {
+    if a.is_empty() || b.is_empty() || a.as_ptr() == b.as_ptr() {
+        a.len().cmp(&b.len())
+    } else {
+        a.as_bytes()[0].cmp(&b.as_bytes()[0]).then_with(|| a.cmp(b))
+    }
 }
 
 impl Ord for GroupResource {

@@ -38,7 +38,7 @@ pub mod yaml;
 
 pub use canonical::{canonical_json, write_canonical_json};
 pub use endpoint::Endpoint;
-pub use fields::Fields;
+pub use fields::{Fields, Outline};
 pub use key::{GroupResource, GroupVersion, Gvk, ObjectKey, Revision, Uid};
 pub use metadata::{Metadata, OwnerReference};
 pub use object::{Attributes, DEPTH_MAX, DecodeError, Object, WatchEvent, is_deeper_than};

@@ -6,6 +6,7 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::fields::parse;
 use crate::{ObjectKey, Uid};
 
 /// `metav1.OwnerReference`.
@@ -81,6 +82,12 @@ impl Metadata {
             // A field has the wrong type, or the text is not JSON. The tolerant parser finds out which.
             Err(_) => Ok(Self::of(&serde_json::from_str(object)?)),
         }
+    }
+
+    /// Reads the metadata's text before and behind its managed fields; `None` when a field has the wrong type.
+    pub(crate) fn around_managed([before, behind]: [&[u8]; 2]) -> Option<Self> {
+        let gap: &[u8] = if behind.is_empty() { b"" } else { b"[]" };
+        parse::<RegularMetadata>(&[before, gap, behind].concat()).ok().map(Self::from)
     }
 
     /// An object of this key that has nothing but this metadata.

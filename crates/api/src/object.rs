@@ -8,8 +8,8 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Map, Value};
 
-use crate::fields::{depth, first_value, parse};
-use crate::{Fields, Gvk, Metadata, ObjectKey, Revision, canonical_json, write_canonical_json};
+use crate::fields::{Layout, Parts, depth, first_value, parse};
+use crate::{Fields, Gvk, Metadata, ObjectKey, Outline, Revision, canonical_json, write_canonical_json};
 
 /// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The
 /// API server computes them, so that the store needs no schema.
@@ -56,7 +56,8 @@ pub struct DecodeError {
 pub struct Object {
     key: ObjectKey,
     revision: Revision,
-    metadata: Metadata,
+    metadata: Arc<Metadata>,
+    layout: Layout,
     attributes: Attributes,
     body: Bytes,
     readable: bool,
@@ -67,10 +68,11 @@ impl Object {
     ///
     /// The value must have a `metadata` object with at least a name: the API server has checked that.
     pub fn new(key: ObjectKey, revision: Revision, mut value: Value, attributes: Attributes) -> Self {
-        let metadata = Metadata::of(&value);
         let body = Self::body_of(&mut value);
         let readable = !is_deeper_than(&value, READ_DEPTH_MAX);
-        Self { key, revision, metadata, attributes, body, readable }
+        let (metadata, layout) =
+            read_regular(&body, None).unwrap_or_else(|| (Arc::new(Metadata::of(&value)), Layout::default()));
+        Self { key, revision, metadata, layout, attributes, body, readable }
     }
 
     /// The [`Self::body`] of a value, which loses the fields that [`Self::new`] drops.
@@ -90,10 +92,25 @@ impl Object {
         body: Bytes,
         attributes: Attributes,
     ) -> Result<Self, DecodeError> {
-        match read_body(&body) {
-            Ok(metadata) => {
-                let readable = depth(&body) <= READ_DEPTH_MAX;
-                Ok(Self { key, revision, metadata, attributes, body, readable })
+        Self::read(key, revision, body, attributes, None)
+    }
+
+    /// The result of [`Self::from_body`] for the next state of this object. Both states share the key and unchanged metadata.
+    pub fn updated(&self, revision: Revision, body: Bytes, attributes: Attributes) -> Result<Self, DecodeError> {
+        Self::read(self.key.clone(), revision, body, attributes, Some(self))
+    }
+
+    fn read(
+        key: ObjectKey,
+        revision: Revision,
+        body: Bytes,
+        attributes: Attributes,
+        old: Option<&Self>,
+    ) -> Result<Self, DecodeError> {
+        match read_body(&body, old) {
+            Ok((metadata, layout)) => {
+                let readable = depth_bound(&body) <= READ_DEPTH_MAX || depth(&body) <= READ_DEPTH_MAX;
+                Ok(Self { key, revision, metadata, layout, attributes, body, readable })
             }
             Err(source) => Err(DecodeError { key, source }),
         }
@@ -142,7 +159,7 @@ impl Object {
     }
 
     /// The canonical bytes of the readable part.
-    fn text(&self) -> Cow<'_, [u8]> {
+    pub fn text(&self) -> Cow<'_, [u8]> {
         if self.readable { Cow::Borrowed(&self.body) } else { Cow::Owned(self.salvaged()) }
     }
 
@@ -193,7 +210,16 @@ impl Object {
 
     /// Some fields of the object as it is stored: without `kind`, `apiVersion` and `resourceVersion`.
     pub fn fields(&self, fields: Fields) -> Value {
-        fields.read(&self.text()).unwrap_or_else(|_| self.stand_in())
+        fields.read_with(&self.text(), self.parts()).unwrap_or_else(|_| self.stand_in())
+    }
+
+    /// The top-level fields of [`Self::body`], whether it is readable or not.
+    pub fn outline(&self) -> Outline<'_> {
+        Outline::with(&self.body, self.parts())
+    }
+
+    fn parts(&self) -> Parts<'_> {
+        self.layout.parts(&self.body)
     }
 
     /// The metadata alone, for a body that the parser refuses. A client can still delete the object.
@@ -209,17 +235,39 @@ impl Object {
     }
 }
 
+/// An upper bound of the depth of a text that is not empty: each opening bracket counts, and all `{}` together count once.
+fn depth_bound(body: &[u8]) -> usize {
+    // The count keeps no state between bytes, so that the compiler vectorizes it.
+    let opens = |(&byte, &next): (&u8, &u8)| u8::from(byte == b'[') | (u8::from(byte == b'{') & u8::from(next != b'}'));
+    let chunks = body.chunks(128).zip(body[1..].chunks(128));
+    1 + chunks.map(|(bytes, next)| usize::from(bytes.iter().zip(next).map(opens).sum::<u8>())).sum::<usize>()
+}
+
 fn metadata_in(body: &[u8]) -> &[u8] {
     first_value(&body[METADATA_START..]).expect("a stored body is JSON")
 }
 
 /// Checks that readers can splice into the body, and reads its metadata.
-fn read_body(body: &[u8]) -> Result<Metadata, serde_json::Error> {
+fn read_body(body: &[u8], old: Option<&Object>) -> Result<(Arc<Metadata>, Layout), serde_json::Error> {
     let text = std::str::from_utf8(body).map_err(serde_json::Error::custom)?;
     if !body.starts_with(BODY_START) || body.get(BODY_START.len()) != Some(&b'"') {
         return Err(serde_json::Error::custom("the body does not start with metadata"));
     }
-    Metadata::of_json(text)
+    match read_regular(body, old) {
+        Some(read) => Ok(read),
+        None => Ok((Arc::new(Metadata::of_json(text)?), Layout::default())),
+    }
+}
+
+/// Reads a canonical body whose metadata has the right types. Only such a body gets a layout, so `old` never changes the result.
+fn read_regular(body: &[u8], old: Option<&Object>) -> Option<(Arc<Metadata>, Layout)> {
+    let layout = Layout::of(body, &old.map(Object::parts).unwrap_or_default())?;
+    let around = layout.around_managed(body);
+    let metadata = match old {
+        Some(old) if old.layout.around_managed(&old.body) == around => Arc::clone(&old.metadata),
+        _ => Arc::new(Metadata::around_managed(around)?),
+    };
+    Some((metadata, layout))
 }
 
 fn strip(value: &mut Value) {
@@ -269,6 +317,36 @@ mod tests {
         );
         assert_eq!(&*object.metadata_json(), br#"{"name":"a"}"#);
         assert_eq!(object.value(Some(&CONFIG_MAP)), serde_json::from_str::<Value>(&text).unwrap());
+    }
+
+    const BODY: &str = r#"{"metadata":{"generation":1,"managedFields":[{"a":"}"}],"uid":"u"},"spec":{"b":[2]},"status":{"c":3},"z":4}"#;
+
+    fn of_text(body: Bytes) -> Option<Object> {
+        Object::from_body(ObjectKey::new(CONFIG_MAPS, "default", "a"), Revision(7), body, Attributes::new()).ok()
+    }
+
+    #[test]
+    fn an_update_shares_metadata_that_differs_only_in_managed_fields() {
+        let old = of_text(BODY.into()).unwrap();
+        let new = old.updated(Revision(8), BODY.replace("[{", "[{},{").into(), Attributes::new()).unwrap();
+        assert!(Arc::ptr_eq(&old.metadata, &new.metadata));
+        assert_eq!(new.outline().child("metadata").value("managedFields"), json!([{}, {"a": "}"}]));
+    }
+
+    #[test]
+    fn with_any_byte_changed_an_update_agrees_with_a_first_write_and_with_the_parser() {
+        let old = of_text(BODY.into()).unwrap();
+        for at in BODY_START.len() + 1..BODY.len() {
+            for byte in *b"{}[]\",:\\ 7x\n\xff" {
+                let mut body = BODY.as_bytes().to_vec();
+                body[at] = byte;
+                let value = serde_json::from_slice::<Value>(&body).ok();
+                let new = old.updated(Revision(7), body.clone().into(), Attributes::new()).ok();
+                assert_eq!(new, of_text(body.into()));
+                assert_eq!(new.as_ref().map(|new| new.metadata().clone()), value.as_ref().map(Metadata::of));
+                assert_eq!(new.map(|new| new.fields(Fields::Except(&[]))), value);
+            }
+        }
     }
 
     /// A ConfigMap as a log may hold it, with something at each of two places that nests as deeply as asked.

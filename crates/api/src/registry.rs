@@ -239,7 +239,7 @@ impl Registry {
 
     /// The resource of a group, version and plural, as a path names it.
     pub fn by_path(&self, group: &str, version: &str, plural: &str) -> Option<&Resource> {
-        self.first(&self.tables.by_path, |resource| path_of(resource).cmp(&(group, version, plural))).or_else(|| {
+        self.first(&self.tables.by_path, |resource| order(path_of(resource), (group, version, plural))).or_else(|| {
             let definition = &self.definitions[self.position((group, plural)).ok()?];
             definition.served().find(|resource| resource.gvk.group_version.version == version)
         })
@@ -253,7 +253,7 @@ impl Registry {
 
     /// The resource of a kind.
     pub fn by_gvk(&self, group: &str, version: &str, kind: &str) -> Option<&Resource> {
-        self.first(&self.tables.by_gvk, |resource| kind_of(resource).cmp(&(group, version, kind)))
+        self.first(&self.tables.by_gvk, |resource| order(kind_of(resource), (group, version, kind)))
             .or_else(|| self.resources_of(group).find(|resource| kind_of(resource) == (group, version, kind)))
     }
 
@@ -289,6 +289,11 @@ impl Registry {
         let at = index.partition_point(|&index| compare(&resources[index]).is_lt());
         index.get(at).map(|&index| &resources[index]).filter(|resource| compare(resource).is_eq())
     }
+}
+
+/// Orders as tuples do, without a `memcmp` for the empty core group.
+fn order(left: (&str, &str, &str), right: (&str, &str, &str)) -> Ordering {
+    crate::key::compare(left.0, right.0).then_with(|| (left.1, left.2).cmp(&(right.1, right.2)))
 }
 
 fn path_of(resource: &Resource) -> (&str, &str, &str) {

@@ -9,10 +9,12 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use serde_json::Value;
 
 mod custom;
+mod field_table;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub use field_table::FieldTable;
 pub use table::full_name;
 
 /// A type in a [`Schema`].
@@ -144,7 +146,7 @@ pub struct Type {
     /// The full name, as in `io.k8s.api.core.v1.Pod`.
     pub name: String,
     /// The fields by name.
-    pub fields: BTreeMap<String, Field>,
+    pub fields: FieldTable,
     /// Whether objects of it are one value under apply wherever they stand.
     pub atomic: bool,
     /// In a custom type, the form of the fields that it does not name. Without it the server prunes them.

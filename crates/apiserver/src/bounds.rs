@@ -53,7 +53,7 @@ const SELECTOR_BYTES_MAX: usize = 32 << 10;
 const NODES_PER_SHARE: usize = 256;
 
 /// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
-const RESERVED_PREFIX: &str = "$serde_json::private::";
+pub(crate) const RESERVED_PREFIX: &str = "$serde_json::private::";
 
 /// Refuses an object with too many entries in a list (422), or in a namespace that is full (403).
 ///
@@ -96,16 +96,28 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, name, causes.into_vec()));
     }
-    let shares = if *resource == PODS { 1 + context.view.count(&NODES, None) / NODES_PER_SHARE } else { 1 };
-    let limit = context.options.max_namespace_bytes.saturating_mul(shares);
-    let used = context.view.bytes(resource, &context.path.namespace);
-    // Existing objects get more room, so that their statuses go on in a full namespace.
-    let grows = |old| used / 2 >= limit && canonical_json(object).len() > canonical_json(old).len();
+    let (used, limit) = namespace_bytes(context);
+    let grows = |old| !objects_may_grow(context) && canonical_json(object).len() > canonical_json(old).len();
     if context.resource.namespaced && used >= limit && old.is_none_or(grows) {
         let why = format!("exceeded quota: the {resource} of a namespace are limited to {limit} bytes");
         return Err(Status::forbidden(resource, name, why));
     }
     Ok(())
+}
+
+/// Existing objects get more room than new ones, so that their statuses go on in a full namespace.
+pub(crate) fn objects_may_grow(context: &Context<'_>) -> bool {
+    let (used, limit) = namespace_bytes(context);
+    used / 2 < limit
+}
+
+/// The bytes that the request's resource takes in its namespace, and their limit.
+fn namespace_bytes(context: &Context<'_>) -> (usize, usize) {
+    let resource = &context.resource.group_resource;
+    let shares = if *resource == PODS { 1 + context.view.count(&NODES, None) / NODES_PER_SHARE } else { 1 };
+    let limit = context.options.max_namespace_bytes.saturating_mul(shares);
+    let used = context.view.bytes(resource, &context.path.namespace);
+    (used, limit)
 }
 
 /// The value at a path that leads through no list.
@@ -145,20 +157,20 @@ fn count<'a>(value: &Value, mut fields: impl Iterator<Item = &'a str> + Clone) -
         (Value::Array(items), None) => items.len(),
         (Value::Object(map), None) => map.len(),
         (Value::Array(items), Some(_)) => items.iter().map(|item| count(item, all.clone())).sum(),
-        (Value::Object(map), Some(field)) => map.get(field).map_or(0, |value| count(value, fields)),
+        (Value::Object(_), Some(field)) => count(crate::kinds::value::member(value, field), fields),
         _ => 0,
     }
 }
 
-/// Refuses with 400 a value that has a key which the parser would not read back. The caller has bounded the depth.
-pub(crate) fn check_keys(value: &Value) -> Result<(), Status> {
+/// Whether a value nests at most `levels` deep, and has no key which the parser would not read back.
+pub(crate) fn reads_back(value: &Value, levels: usize) -> bool {
     match value {
-        Value::Array(items) => items.iter().try_for_each(check_keys),
-        Value::Object(map) if map.keys().any(|key| key.starts_with(RESERVED_PREFIX)) => {
-            Err(Status::bad_request(format!("a key must not begin with {RESERVED_PREFIX:?}")))
+        Value::Array(items) => levels > 0 && items.iter().all(|item| reads_back(item, levels - 1)),
+        Value::Object(map) => {
+            levels > 0
+                && map.iter().all(|(key, value)| !key.starts_with(RESERVED_PREFIX) && reads_back(value, levels - 1))
         }
-        Value::Object(map) => map.values().try_for_each(check_keys),
-        _ => Ok(()),
+        _ => true,
     }
 }
 

@@ -28,6 +28,9 @@ fn ranges<'a>(view: &'a View, namespace: &str) -> impl Iterator<Item = Arc<Value
 /// Gives the containers of a new pod the requests and limits that they lack. The error says why the pod is forbidden.
 pub(crate) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
     let ranges: Vec<_> = ranges(view, text(&pod["metadata"], "namespace")).collect();
+    if ranges.is_empty() {
+        return Ok(());
+    }
     let defaults = [("defaultRequest", "request"), ("default", "limit")].map(|(field, word)| {
         // Reversed, so that the first range wins.
         let limits = ranges.iter().rev().flat_map(|range| items(&range["spec"], "limits"));

@@ -258,8 +258,15 @@ impl Rules {
 
     /// The value of every selectable field, empty ones too.
     pub fn attributes(&self, object: &Value) -> Attributes {
+        self.attributes_under(object, "")
+    }
+
+    /// The attributes whose names begin with `prefix`.
+    pub(crate) fn attributes_under(&self, object: &Value, prefix: &str) -> Attributes {
+        let is_wanted = |name: &str| prefix.is_empty() || name.starts_with(prefix);
         let mut attributes = self.strategy.attributes(object);
-        for field in &self.selectable {
+        attributes.retain(|name, _| is_wanted(name));
+        for field in self.selectable.iter().filter(|field| is_wanted(&field.name)) {
             attributes.entry(field.name.to_string()).or_insert_with(|| match path::value(object, &field.path) {
                 Value::Null => field.absent.to_owned(),
                 Value::String(text) => text.clone(),

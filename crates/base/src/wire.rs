@@ -29,6 +29,11 @@ const CAPACITY_MAX: usize = 1024;
 pub struct Writer(Vec<u8>);
 
 impl Writer {
+    /// A writer with room for so many bytes.
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
     /// The written bytes.
     pub fn finish(self) -> Vec<u8> {
         self.0

@@ -38,24 +38,44 @@ pub struct Watch {
     pub on: Watched,
     /// Maps a changed object to the keys to reconcile. The manager calls it for the old and the new state when they differ.
     pub keys: fn(&View, &Object) -> Vec<ObjectKey>,
-    /// Whether `keys` reads only the key and the metadata. One call then serves a change of spec or status.
-    pub reads_only_metadata: bool,
+    pub(crate) on_update: OnUpdate,
+}
+
+/// The states of an updated object that the manager asks a watch about.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum OnUpdate {
+    Both,
+    /// One call serves a change of spec or status.
+    EachMetadata,
+    New,
+    /// Both if they differ by this function, otherwise neither.
+    BothIf(fn(&Object, &Object) -> bool),
 }
 
 impl Watch {
     /// A watch of one resource.
     pub fn of(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on: Watched::Resource(resource), keys, reads_only_metadata: false }
+        Self { on: Watched::Resource(resource), keys, on_update: OnUpdate::Both }
     }
 
     /// A watch of one resource whose `keys` reads only an object's key and metadata.
     pub fn of_metadata(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { reads_only_metadata: true, ..Self::of(resource, keys) }
+        Self { on_update: OnUpdate::EachMetadata, ..Self::of(resource, keys) }
+    }
+
+    /// A watch of one resource whose `keys` loses no key through an update. For example, a pod keeps its node and its claims.
+    pub(crate) fn of_latest(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
+        Self { on_update: OnUpdate::New, ..Self::of(resource, keys) }
     }
 
     /// A watch of every resource, whose `keys` reads only an object's key and metadata.
     pub fn every(keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on: Watched::Every, keys, reads_only_metadata: true }
+        Self { on: Watched::Every, keys, on_update: OnUpdate::EachMetadata }
+    }
+
+    /// The same watch, which ignores an update unless the old and the new state `differ`.
+    pub(crate) fn when(self, differ: fn(&Object, &Object) -> bool) -> Self {
+        Self { on_update: OnUpdate::BothIf(differ), ..self }
     }
 
     /// A watch of the controller's own kind: it reconciles the changed object's key.

@@ -50,7 +50,8 @@ impl Controller for DaemonSetController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        let owned = |resource| Watch::of(resource, |view, object| owners_of(view, object, &DAEMON_SETS, "DaemonSet"));
+        let owned =
+            |resource| Watch::of_metadata(resource, |view, object| owners_of(view, object, &DAEMON_SETS, "DaemonSet"));
         vec![
             Watch::own(DAEMON_SETS),
             owned(PODS),

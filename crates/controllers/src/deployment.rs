@@ -34,7 +34,9 @@ impl Controller for DeploymentController {
         vec![
             Watch::own(DEPLOYMENTS),
             Watch::of(REPLICA_SETS, deployments_of_set),
-            Watch::of_metadata(PODS, recreating_deployment_of_pod),
+            Watch::of_metadata(PODS, recreating_deployment_of_pod).when(|old, new| {
+                matches!(new.attribute("status.phase"), "Succeeded" | "Failed") || old.metadata() != new.metadata()
+            }),
         ]
     }
 

@@ -52,6 +52,7 @@ impl Controller for EndpointSliceController {
             Watch::own(SERVICES),
             Watch::of_metadata(PODS, services_of_pod),
             Watch::of(ENDPOINT_SLICES, service_of_slice),
+            Watch::of(NODES, services_of_node).when(|old, new| zone(old) != zone(new)),
         ]
     }
 
@@ -77,6 +78,18 @@ impl Controller for EndpointSliceController {
         }
         Outcome { actions, requeue_after: None, rest }
     }
+}
+
+fn zone(node: &Object) -> Option<&str> {
+    node.metadata().labels.get("topology.kubernetes.io/zone").map(String::as_str)
+}
+
+/// The Services whose endpoints carry this node's zone.
+fn services_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
+    if zone(node).is_none() {
+        return Vec::new();
+    }
+    view.indexed(&PODS, "spec.nodeName", &node.key().name).flat_map(|pod| services_of_pod(view, pod)).collect()
 }
 
 fn service_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
@@ -256,8 +269,8 @@ impl Plan<'_> {
         if !pod.spec.node_name.is_empty() {
             endpoint["nodeName"] = pod.spec.node_name.as_str().into();
             let node = self.view.object(&ObjectKey::new(NODES, "", &pod.spec.node_name));
-            if let Some(zone) = node.and_then(|node| node.metadata().labels.get("topology.kubernetes.io/zone")) {
-                endpoint["zone"] = zone.as_str().into();
+            if let Some(zone) = node.and_then(|node| zone(node)) {
+                endpoint["zone"] = zone.into();
             }
         }
         if ready {

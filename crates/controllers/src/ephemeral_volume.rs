@@ -22,7 +22,7 @@ impl Controller for EphemeralVolumeController {
 
     fn watches(&self) -> Vec<Watch> {
         vec![
-            Watch::of(PODS, |_, pod| storage::claims_of(pod).take(1).map(|_| pod.key().clone()).collect()),
+            Watch::of_latest(PODS, |_, pod| storage::claims_of(pod).take(1).map(|_| pod.key().clone()).collect()),
             Watch::of(PERSISTENT_VOLUME_CLAIMS, |_, claim| Vec::from_iter(controller_key(claim, &PODS, "Pod"))),
         ]
     }

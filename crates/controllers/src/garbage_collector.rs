@@ -33,7 +33,7 @@ impl Controller for GarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::every(concerned)]
+        vec![Watch::every(concerned).when(|old, new| old.metadata() != new.metadata())]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -70,7 +70,7 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     if let Some(uid) = &metadata.uid
         && (is_last(object) || view.by_uid(uid).is_none())
     {
-        // Each status of a waiting owner comes here, and a dependent that already terminates needs nothing more.
+        // A dependent that already terminates needs nothing more.
         let open = view.owned_by(uid).filter(|one| one.metadata().deletion_timestamp.is_none() || is_last(one));
         keys.extend(open.map(|dependent| dependent.key().clone()));
     }

@@ -7,11 +7,13 @@
 //! the manager drops ([`Controller::forget`]).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coracle_api::{GroupResource, Object, ObjectKey, Reason, Response, Status};
 use coracle_base::{Instant, Now, caught};
 use coracle_store::{Change, Sweep, View};
 
+use crate::controller::OnUpdate;
 use crate::queue::{Queue, Slot};
 use crate::{Action, Context, Controller, EventRecord, EventType, Failure, PodIndex, Verb, Watch};
 
@@ -49,7 +51,7 @@ pub struct Manager {
     controllers: Vec<Box<dyn Controller>>,
     watches: Vec<(usize, Watch)>,
     /// For each resource, the indexes of its `watches`, computed at its first change.
-    interested: BTreeMap<GroupResource, Vec<usize>>,
+    interested: BTreeMap<GroupResource, Arc<[usize]>>,
     /// The remainder of a resync.
     sweep: Sweep,
     pods: PodIndex,
@@ -93,11 +95,10 @@ impl Manager {
     /// Takes note of a change; `view` is a state that has it.
     pub fn observe(&mut self, view: &View, change: &Change) {
         self.pods.follow(view);
-        if let Some(old) = &change.old {
-            self.wake(view, old, false);
-        }
-        if let Some(new) = &change.new {
-            self.wake(view, new, change.old.as_ref().is_some_and(|old| old.metadata() == new.metadata()));
+        match (&change.old, &change.new) {
+            (Some(old), Some(new)) => self.wake_for_update(view, old, new),
+            (Some(only), None) | (None, Some(only)) => self.wake(view, only),
+            (None, None) => {}
         }
     }
 
@@ -107,13 +108,18 @@ impl Manager {
         self.sweep = Sweep::of(view.resources().into_iter().filter(wanted));
     }
 
+    /// Whether [`Self::next`] has slices of a resync left.
+    pub fn is_resyncing(&self) -> bool {
+        !self.pods.is_complete() || !self.sweep.is_over()
+    }
+
     fn sweep(&mut self, view: &View) {
         let mut room = OBJECTS_PER_SLICE;
         while room > 0 && !self.sweep.is_over() {
             let slice = self.sweep.next(view, room);
             room -= slice.len();
             for object in slice {
-                self.wake(view, object, false);
+                self.wake(view, object);
             }
         }
     }
@@ -195,7 +201,7 @@ impl Manager {
 
     /// When [`Self::next`] has something to do: the origin means at once.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        if !self.pods.is_complete() || !self.sweep.is_over() || !self.faults.is_empty() {
+        if self.is_resyncing() || !self.faults.is_empty() {
             return Some(Instant::ZERO);
         }
         [self.queue.next_wakeup(), self.unheard.next_wakeup()].into_iter().flatten().min()
@@ -206,18 +212,38 @@ impl Manager {
         (self.queue.len(), self.in_flight.len())
     }
 
-    /// Asks the watches about an object. `metadata_was_seen` skips each watch that would repeat its last answer.
-    fn wake(&mut self, view: &View, object: &Object, metadata_was_seen: bool) {
-        let resource = &object.key().resource;
-        if !self.interested.contains_key(resource) {
-            let watches = self.watches.iter().enumerate().filter(|(_, (_, watch))| watch.on.includes(resource));
-            self.interested.insert(resource.clone(), watches.map(|(at, _)| at).collect());
+    /// The places in `watches` of a resource's watches.
+    fn watches_of(&mut self, resource: &GroupResource) -> Arc<[usize]> {
+        if let Some(known) = self.interested.get(resource) {
+            return Arc::clone(known);
         }
-        for place in 0..self.interested[resource].len() {
-            let at = self.interested[resource][place];
-            if !(metadata_was_seen && self.watches[at].1.reads_only_metadata) {
-                self.ask(view, at, object);
+        let watches = self.watches.iter().enumerate().filter(|(_, (_, watch))| watch.on.includes(resource));
+        let places: Arc<[usize]> = watches.map(|(at, _)| at).collect();
+        self.interested.insert(resource.clone(), Arc::clone(&places));
+        places
+    }
+
+    /// Asks the watches about an object.
+    fn wake(&mut self, view: &View, object: &Object) {
+        for &at in &*self.watches_of(&object.key().resource) {
+            self.ask(view, at, object);
+        }
+    }
+
+    /// Asks each watch about the states that it needs.
+    fn wake_for_update(&mut self, view: &View, old: &Object, new: &Object) {
+        let metadata_differs = old.metadata() != new.metadata();
+        for &at in &*self.watches_of(&new.key().resource) {
+            let needs_old = match self.watches[at].1.on_update {
+                OnUpdate::BothIf(differ) if !differ(old, new) => continue,
+                OnUpdate::Both | OnUpdate::BothIf(_) => true,
+                OnUpdate::EachMetadata => metadata_differs,
+                OnUpdate::New => false,
+            };
+            if needs_old {
+                self.ask(view, at, old);
             }
+            self.ask(view, at, new);
         }
     }
 

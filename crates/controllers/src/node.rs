@@ -12,7 +12,7 @@ use crate::object::{condition_status, list};
 
 /// The state of a node as far as it affects its pods.
 #[derive(Debug, Deserialize)]
-#[serde(from = "Value")]
+#[serde(from = "Parts")]
 pub(crate) struct NodeHealth {
     /// The status of the condition `Ready`, empty without it.
     pub(crate) ready: String,
@@ -20,11 +20,26 @@ pub(crate) struct NodeHealth {
     pub(crate) evicts: bool,
 }
 
-impl From<Value> for NodeHealth {
-    fn from(node: Value) -> Self {
+/// The fields that [`NodeHealth`] derives from.
+#[derive(Deserialize)]
+struct Parts {
+    spec: Option<Lists>,
+    status: Option<Lists>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Lists {
+    taints: Value,
+    conditions: Value,
+}
+
+impl From<Parts> for NodeHealth {
+    fn from(node: Parts) -> Self {
+        let (spec, status) = (node.spec.unwrap_or_default(), node.status.unwrap_or_default());
         Self {
-            ready: condition_status(list(&node["status"]["conditions"]), "Ready").to_owned(),
-            evicts: list(&node["spec"]["taints"]).iter().any(|taint| taint["effect"] == "NoExecute"),
+            ready: condition_status(list(&status.conditions), "Ready").to_owned(),
+            evicts: list(&spec.taints).iter().any(|taint| taint["effect"] == "NoExecute"),
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::settings::{ClusterSettings, SETTINGS, SettingsObject};
-use coracle_api::{Object, ObjectKey, Uid};
+use coracle_api::{Fields, Object, ObjectKey, Revision, Uid};
 use coracle_base::{Instant, Now};
 use coracle_store::{Change, View};
 use serde_json::{Value, json};
@@ -48,6 +48,9 @@ const PRESSURES: [(&str, &str); 4] = [
 const OLD_LABELS: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 
+/// The fields to read of a node.
+const FIELDS: Fields = Fields::Only(&[("spec", Fields::All), ("status", Fields::Only(&[("conditions", Fields::All)]))]);
+
 /// The node lifecycle controller.
 #[derive(Debug, Default)]
 pub struct NodeLifecycleController {
@@ -55,6 +58,8 @@ pub struct NodeLifecycleController {
     heard: BTreeMap<String, Instant>,
     /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
+    /// The revision at which each node was ready and needed no action.
+    healthy: BTreeMap<Arc<str>, Revision>,
     /// Nodes whose registration was reported.
     registered: BTreeMap<String, Option<Uid>>,
     /// When the next node may be evicted.
@@ -72,7 +77,7 @@ impl Controller for NodeLifecycleController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(NODES), Watch::of(PODS, silent_node_of_pod), Watch::of(SETTINGS, all_nodes)]
+        vec![Watch::own(NODES), Watch::of_latest(PODS, silent_node_of_pod), Watch::of(SETTINGS, all_nodes)]
     }
 
     fn heartbeat(&mut self, node: &str, now: Now) {
@@ -93,8 +98,12 @@ impl Controller for NodeLifecycleController {
             self.forget(key);
             return Outcome::default();
         };
+        if let Some(deadline) = self.healthy_until(context, object) {
+            self.due.insert(Arc::clone(&key.name), deadline);
+            return Outcome { requeue_after: Some(deadline.saturating_since(context.now.mono)), ..Outcome::default() };
+        }
         // The values of thousands of nodes would displace all others in the view's cache.
-        let value = object.value(None);
+        let value = object.fields(FIELDS);
         let mut actions = Vec::new();
         if self.registered.insert(name.to_owned(), object.metadata().uid.clone()) != Some(object.metadata().uid.clone())
         {
@@ -142,6 +151,9 @@ impl Controller for NodeLifecycleController {
         if !never_reported && ready != "True" {
             actions.extend(mark_pods(context, name));
         }
+        if ready == "True" && actions.is_empty() {
+            self.healthy.insert(Arc::clone(&key.name), object.revision());
+        }
         let silent_at = grace.checked_sub(silence).filter(|left| !left.is_zero());
         Outcome { actions, requeue_after: [silent_at, wait].into_iter().flatten().min(), rest: Duration::ZERO }
     }
@@ -151,6 +163,7 @@ impl Controller for NodeLifecycleController {
         self.heard.remove(name);
         self.due.remove(name);
         self.ready.remove(name);
+        self.healthy.remove(name);
         self.registered.remove(name);
     }
 }
@@ -203,6 +216,14 @@ fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_report
 }
 
 impl NodeLifecycleController {
+    /// The end of the grace of an unchanged, healthy node, unless it has passed. Such a node needs no decoding.
+    fn healthy_until(&self, context: Context<'_>, node: &Object) -> Option<Instant> {
+        let name: &str = &node.key().name;
+        let heard = self.heard.get(name).filter(|_| self.healthy.get(name) == Some(&node.revision()))?;
+        let deadline = *heard + settings(context.view).node_grace();
+        (deadline > context.now.mono).then_some(deadline)
+    }
+
     /// How many nodes are not ready or silent. It reads only the nodes that changed since the last count.
     fn count_ill(&mut self, view: &View) -> usize {
         let changes = self.cursor.advance(view, &NODES);

@@ -76,7 +76,11 @@ pub(crate) fn set_finalizer(object: &Object, name: &str, present: bool) -> Actio
 /// The key of the managing controller, where it is of this kind.
 pub(crate) fn controller_key(object: &Object, resource: &GroupResource, kind: &str) -> Option<ObjectKey> {
     let reference = object.metadata().controller()?;
-    (reference.kind == kind).then(|| ObjectKey::new(resource.clone(), &object.key().namespace, &reference.name))
+    (reference.kind == kind).then(|| ObjectKey {
+        resource: resource.clone(),
+        namespace: Arc::clone(&object.key().namespace),
+        name: reference.name.as_str().into(),
+    })
 }
 
 /// An object's parsed `spec.selector`, for the view's cache.

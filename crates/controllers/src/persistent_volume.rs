@@ -47,7 +47,7 @@ impl Controller for PersistentVolumeController {
                 woken
             }),
             Watch::of(STORAGE_CLASSES, |view, _| claims_naming(view, "")),
-            Watch::of(PODS, |_, pod| storage::claims_of(pod).collect()),
+            Watch::of_latest(PODS, |_, pod| storage::claims_of(pod).collect()),
             Watch::of(NODES, |view, node| {
                 let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &node.key().name);
                 keys(volumes).chain(claims_naming(view, "")).collect()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_api::quota::Usage;
 use coracle_api::resources::PODS;
-use coracle_api::{Object, Uid};
+use coracle_api::{DecodeError, Object, Uid};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Deserializer};
 
@@ -122,6 +122,30 @@ fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Condition>
 }
 
 impl Pod {
+    /// Reads a stored pod.
+    pub(crate) fn of(object: &Object) -> Result<Self, DecodeError> {
+        Self::of_parts(object).map_or_else(|| object.decode(), Ok)
+    }
+
+    /// Reads only the annotations, the spec and the status, which skips the largest part, the managed fields.
+    fn of_parts(object: &Object) -> Option<Self> {
+        let outline = object.outline();
+        let text = |name: &str| std::str::from_utf8(outline.text(name)?).ok();
+        let (spec, status) = (text("spec")?, text("status")?);
+        // No field of the metadata sorts before the annotations.
+        let annotations: BTreeMap<String, String> = match object.body().strip_prefix(br#"{"metadata":{"annotations":"#)
+        {
+            Some(rest) => nullable(&mut serde_json::Deserializer::from_slice(rest)).ok()?,
+            None => BTreeMap::new(),
+        };
+        Some(Self {
+            metadata: PodMetadata { annotations },
+            spec: serde_json::from_str(spec).ok()?,
+            status: serde_json::from_str(status).ok()?,
+            usage: OnceLock::new(),
+        })
+    }
+
     /// Whether it has ended for good.
     pub(crate) fn is_terminal(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
@@ -188,5 +212,28 @@ impl PodEntry {
 
     pub(crate) fn uid(&self) -> Option<&Uid> {
         self.object.metadata().uid.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::{Attributes, Revision};
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::key_of;
+
+    #[test]
+    fn a_pod_reads_the_same_in_parts_as_whole() {
+        for volume in [json!({}), json!({"metadata": {}, "spec": {"nodeName": "other"}})] {
+            let value = json!({
+                "metadata": {"name": "p", "annotations": {"a": "1"}, "labels": {"annotations": "b"}},
+                "spec": {"nodeName": "n", "volumes": [volume]},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}], "message": r#","status":{"#},
+            });
+            let object = Object::new(key_of("pod/p"), Revision(1), value, Attributes::new());
+            assert!(Pod::of_parts(&object).is_some());
+            assert_eq!(format!("{:?}", Pod::of(&object)), format!("{:?}", object.decode::<Pod>()));
+        }
     }
 }

@@ -67,7 +67,7 @@ impl Controller for PodGarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of(PODS, leftover), Watch::of(NODES, pods_of_gone_node)]
+        vec![Watch::of_latest(PODS, leftover), Watch::of(NODES, pods_of_gone_node)]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_api::resources::PODS;
 use coracle_api::{LabelSelector, Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
-use coracle_store::{Change, Sweep, View};
+use coracle_store::{NameKey, Sweep, View};
 
 use crate::cursor::Cursor;
 use crate::pod::{Pod, PodEntry};
@@ -28,7 +28,7 @@ pub struct PodIndex {
 
 #[derive(Debug, Default)]
 struct Namespace {
-    pods: BTreeMap<Arc<str>, PodEntry>,
+    pods: BTreeMap<NameKey, PodEntry>,
     /// By the controller's uid. No map here is empty.
     cohorts: BTreeMap<Option<Uid>, BTreeMap<Labels, Cohort>>,
 }
@@ -36,7 +36,7 @@ struct Namespace {
 /// The pods of one namespace with the same controller and labels.
 #[derive(Debug, Default)]
 pub(crate) struct Cohort {
-    pods: BTreeMap<Arc<str>, PodEntry>,
+    pods: BTreeMap<NameKey, PodEntry>,
     /// Pods that have not ended and are not being deleted.
     pub(crate) active: usize,
     /// Pods that have not ended and are being deleted.
@@ -45,7 +45,7 @@ pub(crate) struct Cohort {
     pub(crate) ready: usize,
     /// The same pods, counted by the time at which they became ready.
     ready_since: BTreeMap<Option<Timestamp>, usize>,
-    failed: BTreeSet<Arc<str>>,
+    failed: BTreeSet<NameKey>,
 }
 
 impl PodIndex {
@@ -64,10 +64,11 @@ impl PodIndex {
             self.unread = Sweep::of(std::iter::once(PODS));
             return;
         };
-        for changed in changes.iter().filter_map(Change::object) {
-            match view.object(changed.key()) {
-                Some(pod) => self.put(pod),
-                None => self.remove(changed.key()),
+        for change in changes {
+            match (change.new, change.old) {
+                (Some(new), _) => self.put(&new),
+                (None, Some(old)) => self.remove(old.key()),
+                (None, None) => {}
             }
         }
     }
@@ -90,7 +91,7 @@ impl PodIndex {
 
     /// The pod of a key.
     pub(crate) fn pod(&self, key: &ObjectKey) -> Option<&PodEntry> {
-        self.namespaces.get(&key.namespace)?.pods.get(&key.name)
+        self.namespaces.get(&key.namespace)?.pods.get(&NameKey::of(&key.name))
     }
 
     /// The cohorts that an object controls.
@@ -113,10 +114,7 @@ impl PodIndex {
 
     fn put(&mut self, object: &Arc<Object>) {
         let key = object.key();
-        if self.pod(key).is_some_and(|known| Arc::ptr_eq(&known.object, object)) {
-            return;
-        }
-        let entry = match object.decode::<Pod>() {
+        let entry = match Pod::of(object) {
             Ok(pod) => PodEntry { object: Arc::clone(object), pod: Arc::new(pod) },
             Err(error) => {
                 tracing::error!(source = %error.source, "{error}");
@@ -124,20 +122,22 @@ impl PodIndex {
             }
         };
         let namespace = self.namespaces.entry(Arc::clone(&key.namespace)).or_default();
-        if let Some(old) = namespace.pods.insert(Arc::clone(&key.name), entry.clone()) {
+        if let Some(old) = namespace.pods.insert(NameKey::of(&key.name), entry.clone())
+            && old.object.metadata() != object.metadata()
+        {
             namespace.leave(&old);
         }
         let (cohorts, labels) =
             (namespace.cohorts.entry(controller_of(object)).or_default(), &object.metadata().labels);
         match cohorts.get_mut(labels) {
-            Some(cohort) => cohort.add(entry),
-            None => cohorts.entry(Labels::clone(labels)).or_default().add(entry),
+            Some(cohort) => cohort.add(&entry),
+            None => cohorts.entry(Labels::clone(labels)).or_default().add(&entry),
         }
     }
 
     fn remove(&mut self, key: &ObjectKey) {
         let Some(namespace) = self.namespaces.get_mut(&key.namespace) else { return };
-        if let Some(old) = namespace.pods.remove(&key.name) {
+        if let Some(old) = namespace.pods.remove(&NameKey::of(&key.name)) {
             namespace.leave(&old);
         }
         if namespace.pods.is_empty() {
@@ -164,9 +164,8 @@ impl Namespace {
         let labels: &Labels = &entry.object.metadata().labels;
         let Some(cohorts) = self.cohorts.get_mut(&controller) else { return };
         let Some(cohort) = cohorts.get_mut(labels) else { return };
-        cohort.pods.remove(&entry.object.key().name);
-        cohort.failed.remove(&entry.object.key().name);
-        cohort.tally(entry, |count| *count -= 1);
+        cohort.pods.remove(&NameKey::of(&entry.object.key().name));
+        cohort.discount(entry);
         if cohort.pods.is_empty() {
             cohorts.remove(labels);
         }
@@ -199,13 +198,21 @@ impl Cohort {
         (available, next)
     }
 
-    fn add(&mut self, entry: PodEntry) {
-        let name = Arc::clone(&entry.object.key().name);
-        if entry.pod.status.phase == "Failed" {
-            self.failed.insert(Arc::clone(&name));
+    /// Adds a pod, or replaces its earlier state.
+    fn add(&mut self, entry: &PodEntry) {
+        let name = NameKey::of(&entry.object.key().name);
+        if let Some(old) = self.pods.insert(name.clone(), entry.clone()) {
+            self.discount(&old);
         }
-        self.tally(&entry, |count| *count += 1);
-        self.pods.insert(name, entry);
+        if entry.pod.status.phase == "Failed" {
+            self.failed.insert(name);
+        }
+        self.tally(entry, |count| *count += 1);
+    }
+
+    fn discount(&mut self, entry: &PodEntry) {
+        self.failed.remove(&NameKey::of(&entry.object.key().name));
+        self.tally(entry, |count| *count -= 1);
     }
 
     /// Applies `step` to each count that includes the pod.

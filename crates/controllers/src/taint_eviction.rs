@@ -29,7 +29,7 @@ impl Controller for TaintEvictionController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of(PODS, bound_pod), Watch::of(NODES, pods_of_node)]
+        vec![Watch::of_latest(PODS, bound_pod), Watch::of(NODES, pods_of_node)]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {

@@ -2,9 +2,13 @@
 //!
 //! It runs on a thread of its own, or inline on the caller's runtime; it waits for nothing but its next input.
 
+mod diary;
+mod inbox;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::{Response, Revision};
@@ -15,20 +19,25 @@ use coracle_engine::{
 };
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark, Status};
 use coracle_store::{Store, StoreOptions, Transaction, View};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use crate::clock::Clock;
 use crate::peers::{Peers, SentSnapshot};
 use crate::process::Process;
 
 pub(crate) use coracle_engine::Settled;
+pub(crate) use inbox::Inbox;
 
 /// The capacity of the input queue. A sender waits while it is full.
 pub(crate) const INPUTS_MAX: usize = 8192;
+/// The same for the queue of messages from other machines and from the disk.
+pub(crate) const URGENT_MAX: usize = 1024;
 /// How many messages to other members wait for the disk at most: far more than while it works. Beyond it they are lost, as on a network.
 const HELD_MAX: usize = 4096;
 /// How many inputs the brain takes between two checks of the timer.
 const INPUTS_PER_ROUND: usize = 512;
+/// The time after which a round takes no further input. The connections to other members share the thread, and stand still during a round.
+const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// A message to the brain.
 #[derive(Debug)]
@@ -49,8 +58,8 @@ pub(crate) enum Message {
     Unreachable(MemberId),
     /// Another member's process appears to have ended.
     Gone(MemberId),
-    /// The whole state of another member.
-    Snapshot(Box<SentSnapshot>),
+    /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
+    Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
     /// That state, durable and read.
     SnapshotReceived(MemberId, coracle_raft::Message, Box<Store>),
     /// This member's state is complete on another one, or did not get there.
@@ -105,7 +114,7 @@ pub(crate) struct Brain {
     pub(crate) id: MemberId,
     pub(crate) plane: ControlPlane,
     pub(crate) clock: Clock,
-    pub(crate) inputs: mpsc::Receiver<Message>,
+    pub(crate) inputs: Inbox,
     pub(crate) views: watch::Sender<View>,
     /// Whether this member leads and its controllers run.
     pub(crate) leads: watch::Sender<bool>,
@@ -137,6 +146,7 @@ pub(crate) struct Waits {
     /// The revision and Raft group at the last check of the member list. `placed`: the group was checked after this member caught up.
     listed: Option<(Revision, Membership)>,
     placed: bool,
+    diary: diary::Diary,
 }
 
 impl std::fmt::Debug for Brain {
@@ -159,9 +169,13 @@ impl Brain {
             match message {
                 None => self.step(Input::Tick),
                 Some(message) => {
+                    let end = self.clock.now().mono + ROUND_MAX;
                     self.take(message);
                     for _ in 0..INPUTS_PER_ROUND {
-                        let Ok(message) = self.inputs.try_recv() else { break };
+                        if self.last_step.mono >= end {
+                            break;
+                        }
+                        let Some(message) = self.inputs.try_recv() else { break };
                         self.take(message);
                     }
                     self.report_written();
@@ -227,7 +241,7 @@ impl Brain {
             Message::Peer(from, message) => Input::Peer(from, message),
             Message::Unreachable(member) => Input::Unreachable(member),
             Message::Gone(member) => Input::Gone(member),
-            Message::Snapshot(snapshot) => return self.receive(*snapshot),
+            Message::Snapshot(snapshot, reply) => return self.receive(*snapshot, reply),
             Message::SnapshotReceived(from, message, store) => Input::SnapshotReceived { from, message, store },
             Message::SnapshotSent(to, complete) => Input::SnapshotSent(to, complete),
             Message::TransferLead(to) => Input::TransferLead(to),
@@ -253,6 +267,7 @@ impl Brain {
     }
 
     fn step(&mut self, input: Input) {
+        let (name, before) = (self.waits.diary.note(&input), self.plane.view().revision());
         let mut inputs = vec![input];
         let now = self.clock.now();
         if clock_jumped(self.last_step, now) {
@@ -261,13 +276,19 @@ impl Brain {
         }
         self.last_step = now;
         while let Some(input) = inputs.pop() {
-            let outputs = self.plane.step(self.clock.now(), input);
+            let outputs = self.plane.step(self.last_step, input);
             self.publish();
             for output in outputs {
                 self.carry_out(output);
             }
             inputs.append(&mut self.waits.next);
+            let after = self.clock.now();
+            if clock_jumped(std::mem::replace(&mut self.last_step, after), after) {
+                inputs.push(Input::ClockJumped);
+            }
         }
+        let revisions = self.plane.view().revision().0.saturating_sub(before.0);
+        self.waits.diary.stepped(self.id, (now.mono, self.last_step.mono), name, revisions);
     }
 
     /// Publishes the new view before any client learns that its write succeeded.
@@ -283,6 +304,7 @@ impl Brain {
         let leads = self.plane.is_leading();
         self.leads.send_if_modified(|current| std::mem::replace(current, leads) != leads);
         self.process.standing.quorum.note(&self.plane);
+        self.process.metrics.log(self.plane.log_bytes_in_memory());
         if !self.plane.is_current() {
             return;
         }
@@ -332,7 +354,7 @@ impl Brain {
             },
             Output::SendSnapshot { to, message, mark } => self.send_snapshot(to, message, mark),
             Output::Installed(mark) => tracing::info!(index = mark.index, "the state of another member was taken over"),
-            Output::Leader(leader) => tracing::info!(member = self.id.0, ?leader, "another leader"),
+            Output::Leader(leader) => self.waits.diary.leader_changed(self.id, leader, self.last_step.mono),
             Output::Membership(membership) => {
                 tracing::info!(member = self.id.0, ?membership, "the members changed");
                 self.place(&membership);
@@ -427,14 +449,14 @@ impl Brain {
     }
 
     /// Takes a complete snapshot. Another thread syncs and decodes it.
-    fn receive(&self, snapshot: SentSnapshot) {
+    fn receive(&self, snapshot: SentSnapshot, reply: oneshot::Sender<()>) {
         let SentSnapshot { from, message, mark, state } = snapshot;
         let target = match &self.disk {
             Disk::File(wal) => Source::File(wal.snapshots()),
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (options, brain) = (self.store.clone(), self.process.brain.clone());
+        let (options, brain) = (self.store.clone(), self.process.urgent.clone());
         self.requests.spawn(async move {
             let read = tokio::task::spawn_blocking(move || {
                 let store = Store::restore(options, &state).map_err(|error| error.to_string())?;
@@ -442,7 +464,11 @@ impl Brain {
                 Ok::<_, String>(Box::new(store))
             });
             match read.await {
-                Ok(Ok(store)) => drop(brain.send(Message::SnapshotReceived(from, message, store)).await),
+                Ok(Ok(store)) => {
+                    if brain.send(Message::SnapshotReceived(from, message, store)).await.is_ok() {
+                        let _ = reply.send(());
+                    }
+                }
                 Ok(Err(error)) => tracing::error!(%error, "the state of another member cannot be kept"),
                 Err(error) => tracing::error!(%error, "the state of another member cannot be read"),
             }
@@ -497,6 +523,20 @@ mod tests {
         let (reply, status) = oneshot::channel();
         cluster.process().brain.send(Message::Status(reply)).await.unwrap();
         assert!(status.await.unwrap().first > 1);
+        cluster.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_member_acknowledges_a_snapshot_only_after_it_has_decoded_the_state() {
+        let cluster = crate::Cluster::builder().nodes(0).members(3).start().await.unwrap();
+        let process = cluster.process();
+        let sound = Bytes::from(process.view().snapshot());
+        for (state, decodes) in [(Bytes::from_static(b"damaged"), false), (sound, true)] {
+            // Raft ignores this snapshot message, because all its fields are zero.
+            let message = coracle_raft::Message::decode(&[[1, 7].as_slice(), [0; 22].as_slice()].concat()).unwrap();
+            let snapshot = SentSnapshot { from: MemberId(1), message, mark: SnapshotMark { index: 1, term: 1 }, state };
+            assert_eq!(process.peers.send_snapshot(MemberId(2), snapshot).await, decodes);
+        }
         cluster.shutdown().await;
     }
 }

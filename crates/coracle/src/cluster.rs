@@ -557,9 +557,10 @@ impl ClusterMember<'_> {
         let member = Member::begin(&cluster.site, id, self.address())?;
         let mut views = member.process.views.clone();
         cluster.members.write().expect(UNBROKEN).insert(id, member);
-        let current = views.wait_for(start::is_bootstrapped);
+        // The view comes with a lock, which would stop the brain for the rest of the start.
+        let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
         let started = match tokio::time::timeout(CATCH_UP_WAIT, current).await {
-            Ok(Ok(_)) => cluster.complete(id, listener).await,
+            Ok(Ok(())) => cluster.complete(id, listener).await,
             Ok(Err(_)) => Err(Error::new(ErrorKind::Stopped, format!("member {} was stopped", id.0))),
             Err(_) => {
                 let what = format!("member {} hears of no leader within {} s", id.0, CATCH_UP_WAIT.as_secs());

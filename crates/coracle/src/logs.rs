@@ -62,8 +62,8 @@ struct InstanceLog {
     changes: watch::Sender<(u64, bool)>,
 }
 
-/// The instances of one container by number.
-type Instances = BTreeMap<u32, InstanceLog>;
+/// The instances of one container by number. Most containers have one, and a node of the map has room for eleven.
+type Instances = BTreeMap<u32, Box<InstanceLog>>;
 
 /// The instances of one container, under their own lock. So a slow disk blocks only that container's writer.
 type Shared = Arc<Mutex<Instances>>;
@@ -100,7 +100,7 @@ impl LogStore {
     fn change(&self, id: &ContainerId, change: impl FnOnce(&mut InstanceLog)) {
         let shared = Shared::clone(lock(&self.containers).entry((id.pod.clone(), id.container.clone())).or_default());
         let mut instances = lock(&shared);
-        let log = instances.entry(id.instance).or_default();
+        let log: &mut InstanceLog = instances.entry(id.instance).or_default();
         change(log);
         if let Some(directory) = self.directory.get() {
             self.save(directory, id, log);
@@ -435,7 +435,7 @@ fn load(directory: &Path) -> std::io::Result<BTreeMap<(Uid, String), Instances>>
                     Uid::from(&*pod.file_name().to_string_lossy()),
                     container.file_name().to_string_lossy().into_owned(),
                 );
-                found.entry(key).or_default().insert(instance, load_instance(&file.path())?);
+                found.entry(key).or_default().insert(instance, Box::new(load_instance(&file.path())?));
             }
         }
     }

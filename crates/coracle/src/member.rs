@@ -200,10 +200,11 @@ impl Member {
         };
         let store = plane_options.store.clone();
         let (brain, inputs) = mpsc::channel(brain::INPUTS_MAX);
+        let (urgent, urgent_inputs) = mpsc::channel(brain::URGENT_MAX);
         let (disk, restored) = match (site.directory_of(id), site.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
-                let brain = brain.clone();
+                let brain = urgent.clone();
                 let told = move |event: coracle_disk::Event| drop(brain.blocking_send(Message::from(event)));
                 (Disk::File(Wal::start(directory, opened.log, told)?), opened.restored)
             }
@@ -265,6 +266,7 @@ impl Member {
                 sealer: site.directory.as_ref().map(|directory| directory.sealer().clone()),
             },
             brain: brain.clone(),
+            urgent,
             views: view,
             standing: Standing {
                 leads: leading.clone(),
@@ -297,7 +299,7 @@ impl Member {
             id,
             plane,
             clock: site.clock,
-            inputs,
+            inputs: brain::Inbox::new(urgent_inputs, inputs),
             views,
             leads,
             disk,

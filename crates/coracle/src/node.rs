@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_api::events::{EventRecord, EventRecorder, EventType};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::settings::{ClusterSettings, SETTINGS};
-use coracle_api::{Object, ObjectKey, Quantity, Request, Response, Revision, Uid, WatchEvent};
+use coracle_api::{Fields, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, WatchEvent};
 use coracle_base::{DelayQueue, Instant, Rng};
 use coracle_engine::NodeFeed;
 use coracle_node::fake::Script;
@@ -149,6 +149,8 @@ struct Seat {
     /// The addresses of its pods.
     addresses: BTreeSet<IpAddr>,
     events: EventWriter,
+    /// Its entry in the timers.
+    due: Option<Instant>,
 }
 
 /// The loop.
@@ -247,12 +249,17 @@ impl NodeLoop {
                 turns = 0;
             }
             if self.has_room() && !(self.unseated.is_empty() && self.held_order.is_empty()) {
+                if !self.unseated.is_empty() {
+                    // A new leader seats all fake nodes, and must serve clients between them.
+                    tokio::task::yield_now().await;
+                }
                 self.look();
             }
             turns += 1;
             let clock = self.process.clock;
             // Only a tick frees the room of starts, and their agents may be gone.
-            let due = if self.starts > 0 { Some(Instant::ZERO) } else { self.timers.next() };
+            let has_work = self.starts > 0 || (self.has_room() && !self.unseated.is_empty());
+            let due = if has_work { Some(Instant::ZERO) } else { self.timers.next() };
             let timer = async {
                 match due {
                     // Agents that wait for nothing else to happen: a timer of the runtime would make them wait a millisecond.
@@ -314,13 +321,19 @@ impl NodeLoop {
 
     /// Seats a node. The feed must be at `view`.
     fn join(&mut self, joining: Joining, adopted: bool, view: &View) {
-        let Joining { name, agent, runtime, keeper } = joining;
+        let Joining { name, agent, mut runtime, keeper } = joining;
         if let Carrier::Real(runtime) = &runtime {
             self.process.nodes.add(&name, Arc::clone(runtime));
         }
         let is_real = matches!(runtime, Carrier::Real(_));
+        let listed = if is_real { self.feed.add(view, &name) } else { self.feed.add_fake(view, &name) };
+        for event in listed.iter().filter(|event| pod_of(event).is_some()) {
+            if let (Carrier::Fake(fake), WatchEvent::Added(pod)) = (&mut runtime, event) {
+                fake.resume(pod, agent.config(), self.process.now());
+            }
+        }
         let events = EventWriter::start(Arc::clone(&self.process), self.sender.clone(), &name);
-        let seat = Seat { adopted, agent, carrier: runtime, keeper, addresses: BTreeSet::new(), events };
+        let seat = Seat { adopted, agent, carrier: runtime, keeper, addresses: BTreeSet::new(), events, due: None };
         self.seats.insert(name.clone(), Box::new(seat));
         self.step(&name, Input::Tick);
         for (_, event) in self.early.extract_if(.., |(node, _)| *node == name).collect::<Vec<_>>() {
@@ -328,7 +341,6 @@ impl NodeLoop {
         }
         self.step(&name, Input::HeartbeatEvery(self.heartbeat_interval));
         self.step(&name, Input::Listing);
-        let listed = if is_real { self.feed.add(view, &name) } else { self.feed.add_fake(view, &name) };
         for event in listed {
             if let Some(pod) = pod_of(&event).filter(|_| adopted) {
                 self.held.remove(pod);
@@ -340,6 +352,8 @@ impl NodeLoop {
             self.process.logs.synced();
         }
         self.step(&name, Input::Synced);
+        // An agent that still lacks the list of containers at its first report would call its Node not Ready.
+        self.tell_due(&name);
     }
 
     /// Passes the latest changes to the agents, and returns their view.
@@ -373,7 +387,7 @@ impl NodeLoop {
         }
         self.next_beat = now + self.heartbeat_interval;
         for name in &self.unseated {
-            if view.object(&ObjectKey::new(NODES, "", name)).is_some_and(|node| fake_config(node).is_some()) {
+            if view.object(&ObjectKey::new(NODES, "", name)).is_some_and(|node| is_marked_fake(node)) {
                 let _ = self.process.brain.try_send(Message::Heartbeat(name.clone()));
             }
         }
@@ -400,7 +414,7 @@ impl NodeLoop {
         self.held.contains(pod)
     }
 
-    /// Starts waiting fake nodes and then waiting pods, while there is room. The feed must be at `view`.
+    /// Starts one waiting fake node and then waiting pods, while there is room. The feed must be at `view`.
     fn start_waiting(&mut self, view: &View) {
         while self.has_room() {
             let Some(name) = self.unseated.pop_first() else { break };
@@ -409,6 +423,7 @@ impl NodeLoop {
             let agent = NodeAgent::new(config, None, self.rng.fork());
             let runtime = Carrier::Fake(FakeNode::scripted(&self.scripts));
             self.join(Joining { name, agent, runtime, keeper: None }, true, view);
+            break;
         }
         while self.has_room() {
             let Some(key) = self.held_order.pop_front() else { break };
@@ -490,10 +505,10 @@ impl NodeLoop {
         };
         let resource = object.key().resource.clone();
         // A fake node falls silent without its annotation, so that a test can let it die.
-        if resource == NODES && self.seats.get(node).is_some_and(|seat| seat.adopted) && fake_config(object).is_none() {
+        if resource == NODES && self.seats.get(node).is_some_and(|seat| seat.adopted) && !is_marked_fake(object) {
             let view = self.process.view();
             // The annotation may be back already.
-            if view.object(object.key()).is_none_or(|latest| fake_config(latest).is_none()) {
+            if view.object(object.key()).is_none_or(|latest| !is_marked_fake(latest)) {
                 return self.dismiss(node);
             }
         }
@@ -519,6 +534,9 @@ impl NodeLoop {
         // Wakes each agent once. An agent that is due again waits until other inputs have had their turn.
         let mut due = Vec::new();
         while let Some(node) = self.timers.pop(now.mono) {
+            if let Some(seat) = self.seats.get_mut(&node) {
+                seat.due = None;
+            }
             due.push(node);
         }
         for node in due {
@@ -594,7 +612,14 @@ impl NodeLoop {
             Carrier::Fake(fake) => fake.next_wakeup(),
             Carrier::Real(_) => None,
         };
-        match [seat.agent.next_wakeup(), fake].into_iter().flatten().min() {
+        let due = [seat.agent.next_wakeup(), fake].into_iter().flatten().min();
+        // A starting pod takes many steps, and each leaves its agent due at once.
+        let from_now = |due: Option<Instant>| due.map(|due| due.max(now.mono));
+        if from_now(due) == from_now(seat.due) {
+            return;
+        }
+        seat.due = due;
+        match due {
             Some(instant) => self.timers.set(node.to_owned(), instant.max(Instant::ZERO)),
             None => self.timers.remove(&node.to_owned()),
         }
@@ -610,17 +635,17 @@ fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
     (key.resource == PODS).then_some(key)
 }
 
+fn is_marked_fake(node: &Object) -> bool {
+    const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_node::fake::ANNOTATION] == "fake"
+}
+
 /// The configuration of a Node that is marked as fake; `None` for any other.
 fn fake_config(node: &Object) -> Option<NodeConfig> {
-    // Most Nodes are not fake, and need not be read for that.
-    let mark = coracle_node::fake::ANNOTATION.as_bytes();
-    if !node.body().windows(mark.len()).any(|window| window == mark) {
+    if !is_marked_fake(node) {
         return None;
     }
     let value = node.value(None);
-    if value["metadata"]["annotations"][coracle_node::fake::ANNOTATION] != "fake" {
-        return None;
-    }
     // A fake node can claim every feature.
     let mut config = NodeConfig::new(&*node.key().name).fake();
     config.steady_containers = true;

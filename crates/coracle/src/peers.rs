@@ -51,6 +51,14 @@ pub(crate) struct SentSnapshot {
     pub(crate) state: Bytes,
 }
 
+impl SentSnapshot {
+    /// Gives the state to a brain, and waits until it is decoded and durable. Returns false after a failure.
+    async fn deliver(self, brain: &mpsc::Sender<Message>) -> bool {
+        let (reply, kept) = oneshot::channel();
+        brain.send(Message::Snapshot(Box::new(self), reply)).await.is_ok() && kept.await.is_ok()
+    }
+}
+
 /// A member's status and version.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct MemberReport {
@@ -106,7 +114,7 @@ impl Peers {
     /// Sends a whole state; false when it did not arrive.
     pub(crate) async fn send_snapshot(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         if let Some(inputs) = self.inputs_of(snapshot.from, to) {
-            return inputs.send(Message::Snapshot(Box::new(snapshot))).await.is_ok();
+            return snapshot.deliver(&inputs).await;
         }
         match self.network.get() {
             Some(network) => network.send_state(to, snapshot).await,

@@ -120,6 +120,8 @@ pub(crate) struct Process {
     pub(crate) access: Access,
     pub(crate) backup: BackupSource,
     pub(crate) brain: mpsc::Sender<Message>,
+    /// The brain's queue for messages that must not wait behind proposals.
+    pub(crate) urgent: mpsc::Sender<Message>,
     pub(crate) views: watch::Receiver<View>,
     pub(crate) standing: Standing,
     pub(crate) heartbeats: Heartbeats,
@@ -206,8 +208,8 @@ impl Process {
         let mut machine = self.machine(request);
         let mut resume = Resume::Start;
         loop {
-            let view = self.view();
-            let mut next = machine.advance(&view, self.now(), resume);
+            // A view that lived across the waits below would keep every replaced object in memory.
+            let mut next = machine.advance(&self.view(), self.now(), resume);
             if std::mem::take(&mut waits)
                 && !matches!(next, Next::Propose(_))
                 && let Some(request) = again.clone()

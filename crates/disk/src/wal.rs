@@ -8,6 +8,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_raft::{HardState, MemberId, PersistId, Restored, SnapshotMark, SnapshotPointer, WalBatch};
@@ -28,6 +29,9 @@ use records::Head;
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// How many batches are committed together at most.
 const BATCHES_PER_COMMIT: usize = 256;
+/// A commit of this length gets a log line, at most one in each interval.
+const SLOW_COMMIT: Duration = Duration::from_millis(100);
+const LINE_EVERY: Duration = Duration::from_secs(1);
 
 /// An event from the log's threads to the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -311,6 +315,7 @@ pub(crate) fn run(
     queue: &Receiver<(PersistId, WalBatch)>,
     told: &impl Fn(Event),
 ) {
+    let mut next_line = Instant::now();
     while let Ok((mut last, batch)) = queue.recv() {
         let mut batches = vec![batch];
         while batches.len() < BATCHES_PER_COMMIT
@@ -319,13 +324,21 @@ pub(crate) fn run(
             last = id;
             batches.push(batch);
         }
+        let began = Instant::now();
         if let Err(error) = log.commit(directory.sealer(), &batches) {
             // No later batch may be called durable: the thread ends.
             let why = Advised(error);
             told(Event::Failed(format!("{} cannot be written: {why}", directory.log_path().display())));
             return;
         }
+        let took = began.elapsed();
         told(Event::Persisted(last));
+        if took >= SLOW_COMMIT && began + took >= next_line {
+            next_line = began + took + LINE_EVERY;
+            let bytes: usize = batches.iter().map(WalBatch::size).sum();
+            let compacts = batches.iter().any(|batch| batch.restart || batch.compact_to.is_some());
+            tracing::info!(path = %directory.log_path().display(), ?took, bytes, compacts, "a sync of the log was slow");
+        }
         if batches.iter().any(|batch| batch.snapshot.is_some()) {
             let named = snapshot_name(log.snapshot());
             remove_snapshots(directory, |name| name < named.as_str());

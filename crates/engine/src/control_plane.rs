@@ -33,6 +33,8 @@ const OWN_READ: raft::ReadId = raft::ReadId(u64::MAX);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How large the log behind the last snapshot becomes: a start reads no more than that, and a snapshot is not made for little.
 pub const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
+/// This long after a snapshot, a quarter of that log causes the next one. The log is in memory too, and a slow writer can afford snapshots.
+const SNAPSHOT_EARLY_AFTER: Duration = Duration::from_mins(2);
 
 /// How a control plane is set up.
 #[derive(Debug)]
@@ -107,6 +109,8 @@ pub struct ControlPlane {
     /// The index of the last snapshot.
     saved: u64,
     log_bytes: usize,
+    /// When this member started, or began its last snapshot.
+    snapshot_began: Instant,
     snapshotting: bool,
     /// A member needs a snapshot that is not there yet.
     snapshot_wanted: bool,
@@ -154,6 +158,7 @@ impl ControlPlane {
             applied: saved,
             saved: saved.0,
             log_bytes,
+            snapshot_began: now.mono,
             snapshotting: false,
             snapshot_wanted: false,
             levels: Levels::default(),
@@ -202,6 +207,11 @@ impl ControlPlane {
         self.raft.status()
     }
 
+    /// The payload bytes of the log's entries in memory.
+    pub fn log_bytes_in_memory(&self) -> usize {
+        self.raft.log_bytes()
+    }
+
     /// When the next step has something to do without any other input.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
@@ -214,6 +224,7 @@ impl ControlPlane {
     /// One step. It takes under a millisecond and never waits.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
+        let is_tick = matches!(input, Input::Tick);
         self.take(now, input, &mut out);
         if self.raft.next_wakeup().is_some_and(|due| due <= now.mono) {
             self.step_raft(now, raft::Input::Tick, &mut out);
@@ -223,11 +234,11 @@ impl ControlPlane {
         }
         self.look_at_rows(now, &mut out);
         self.propose(now, &mut out);
-        self.lead(now, &mut out);
+        self.lead(now, is_tick, &mut out);
         self.look(now, &mut out);
         self.ask_around(now, &mut out);
         self.look_at_levels(now, &mut out);
-        self.snapshot(&mut out);
+        self.snapshot(now, &mut out);
         Self::forget_own(&mut out);
         out
     }
@@ -445,9 +456,9 @@ impl ControlPlane {
         }
     }
 
-    fn lead(&mut self, now: Now, out: &mut Vec<Output>) {
+    fn lead(&mut self, now: Now, is_tick: bool, out: &mut Vec<Output>) {
         let (Some(leader), Some(term)) = (&mut self.leader, self.leading) else { return };
-        let requests = leader.run(&self.view, now);
+        let requests = if is_tick { leader.run(&self.view, now) } else { leader.run_after_input(&self.view, now) };
         out.extend(requests.into_iter().map(|(id, request)| Output::Prepare { id, term, request }));
     }
 
@@ -494,18 +505,22 @@ impl ControlPlane {
         }
     }
 
-    fn snapshot(&mut self, out: &mut Vec<Output>) {
+    fn snapshot(&mut self, now: Now, out: &mut Vec<Output>) {
         // A large log may be unapplied right after a start. Saving now would only repeat the last snapshot.
         let nothing_new = self.applied.0 <= self.saved;
         // A snapshot costs as much as the state is large, so a larger state waits for a longer log.
         let factor = (self.view.total_bytes() / SNAPSHOT_AFTER_BYTES).max(1);
-        let due = self.log_bytes >= self.options.snapshot_after.saturating_mul(factor) || self.snapshot_wanted;
+        let full = self.options.snapshot_after.saturating_mul(factor);
+        let enough =
+            if now.mono.saturating_since(self.snapshot_began) < SNAPSHOT_EARLY_AFTER { full } else { full / 4 };
+        let due = self.log_bytes >= enough || self.snapshot_wanted;
         if !due || self.snapshotting || nothing_new {
             return;
         }
         self.log_bytes = 0;
         self.snapshot_wanted = false;
         self.snapshotting = true;
+        self.snapshot_began = now.mono;
         let (index, term) = self.applied;
         out.push(Output::SaveSnapshot { index, term, view: self.view.clone() });
     }

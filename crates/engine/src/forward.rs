@@ -176,9 +176,9 @@ impl Forwards {
 
     /// Gives up on overdue receipts.
     pub(crate) fn expire(&mut self, now: Instant) {
-        let late = |waiting: &Waiting| waiting.place.is_none() && now.saturating_since(waiting.since) > WORD_WAIT;
-        let expired: Vec<u64> =
-            self.waiting.iter().filter(|(_, waiting)| late(waiting)).map(|(number, _)| *number).collect();
+        // Every step calls this. Numbers rise with time, so the search ends at the first recent transaction.
+        let old = self.waiting.iter().take_while(|(_, waiting)| now.saturating_since(waiting.since) > WORD_WAIT);
+        let expired: Vec<u64> = old.filter(|(_, waiting)| waiting.place.is_none()).map(|(number, _)| *number).collect();
         for number in expired {
             self.settle(number, Settled::Unknown);
         }

@@ -23,6 +23,9 @@ use crate::bootstrap;
 /// How many keys are reconciled in one step, and how many pods are placed: a step stays under a millisecond.
 const RECONCILES_PER_STEP: usize = 8;
 const DECISIONS_PER_STEP: usize = 16;
+/// The inputs that may go before the next slice of a resync, which takes milliseconds. With a slice for each input, a client's
+/// write would wait for most of a new leader's resync.
+const INPUTS_PER_SLICE: usize = 64;
 /// The scheduler's name in its Events.
 const SCHEDULER: &str = "default-scheduler";
 /// The name under which the control plane itself creates the bootstrap objects.
@@ -94,6 +97,8 @@ pub(crate) struct Leader {
     instance: String,
     rng: Rng,
     registry: Registry,
+    /// The revision of the view that `registry` comes from.
+    registry_at: Revision,
     options: Arc<ServerOptions>,
     flights: BTreeMap<u64, Flight>,
     /// By ids that rise, so the oldest is the first; each with the time at which it is given up.
@@ -102,6 +107,8 @@ pub(crate) struct Leader {
     next_action: u64,
     /// There may be more to do than the last step's budget allowed.
     more: bool,
+    /// The inputs that may still go before the next slice of a resync.
+    inputs_first: usize,
     out: Vec<(ActionId, Request)>,
 }
 
@@ -124,12 +131,14 @@ impl Leader {
             instance: format!("{SCHEDULER}-{}", member.0),
             rng,
             registry: view.registry(),
+            registry_at: view.revision(),
             options,
             flights: BTreeMap::new(),
             awaited: BTreeMap::new(),
             next_flight: 0,
             next_action: first_action,
             more: true,
+            inputs_first: 0,
             out: Vec::new(),
         };
         leader.manager.resync(view);
@@ -195,7 +204,9 @@ impl Leader {
 
     /// Does a slice of the work and returns the requests that come of it.
     pub(crate) fn run(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
-        self.registry = view.registry();
+        if self.registry_at != view.revision() {
+            (self.registry, self.registry_at) = (view.registry(), view.revision());
+        }
         self.expire(now);
         self.more = false;
         if self.awaited.len() < ACTIONS_IN_FLIGHT_MAX {
@@ -213,7 +224,19 @@ impl Leader {
                 self.write_event(SCHEDULER, write, now);
             }
         }
+        self.inputs_first = if self.is_resyncing() { INPUTS_PER_SLICE } else { 0 };
         std::mem::take(&mut self.out)
+    }
+
+    /// [`Self::run`] after an input. During a resync it leaves most slices to ticks, which a driver gives when no input waits.
+    pub(crate) fn run_after_input(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
+        let Some(left) = self.inputs_first.checked_sub(1) else { return self.run(view, now) };
+        self.inputs_first = left;
+        std::mem::take(&mut self.out)
+    }
+
+    fn is_resyncing(&self) -> bool {
+        self.manager.is_resyncing() || self.scheduler.is_resyncing()
     }
 
     /// When [`Self::run`] has something to do; the origin means at once.

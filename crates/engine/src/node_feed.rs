@@ -19,11 +19,17 @@ const NODE_NAME: &str = "spec.nodeName";
 /// The fields of a container that reference other objects.
 const IN_CONTAINER: Fields = Fields::Only(&[("env", Fields::All), ("envFrom", Fields::All)]);
 
+/// The same of a volume, and of a source of a projected one.
+const IN_VOLUME: Fields =
+    Fields::Only(&[("configMap", NAME), ("secret", NAME), ("projected", Fields::Only(&[("sources", IN_SOURCE)]))]);
+const IN_SOURCE: Fields = Fields::Only(&[("configMap", NAME), ("secret", NAME)]);
+const NAME: Fields = Fields::Only(&[("name", Fields::All), ("secretName", Fields::All)]);
+
 /// The fields of a pod that reference ConfigMaps and Secrets.
 const NAMES: Fields = Fields::Only(&[(
     "spec",
     Fields::Only(&[
-        ("volumes", Fields::All),
+        ("volumes", IN_VOLUME),
         ("initContainers", IN_CONTAINER),
         ("containers", IN_CONTAINER),
         ("ephemeralContainers", IN_CONTAINER),

@@ -64,6 +64,8 @@ pub struct ImageStore {
     dir: Option<PathBuf>,
     builtin: Option<BuiltinImages>,
     inner: Mutex<Inner>,
+    /// The digest and the contents that an import is writing. The import holds `inner` meanwhile, so they have their own lock.
+    arriving: Mutex<Option<(String, Bytes)>>,
 }
 
 #[derive(Default)]
@@ -98,11 +100,18 @@ impl ImageStore {
                 Err(error) => return Err(Error::io("read", path)(error)),
             }
         }
-        Ok(Self { dir, builtin, inner: Mutex::new(inner) })
+        Ok(Self { dir, builtin, inner: Mutex::new(inner), arriving: Mutex::default() })
     }
 
     /// Takes an image in: a module, a component, or the text of either. A name that is there points at the new contents.
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, Error> {
+        self.import_with(name, bytes, |_| ())
+    }
+
+    /// Imports an image, and calls `on_readable` before it waits for the disk. The import may still fail after that call.
+    ///
+    /// The store is locked during the call: only [`Self::contents`] of this image answers at once.
+    pub fn import_with(&self, name: &str, bytes: &[u8], on_readable: impl FnOnce(&Image)) -> Result<Image, Error> {
         let key = canonical_image_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
         let too_large = |size| Error::TooLarge { name: name.to_owned(), size, limit: IMAGE_SIZE_MAX };
         if bytes.len() > IMAGE_SIZE_MAX {
@@ -122,12 +131,25 @@ impl ImageStore {
         };
         let mut inner = self.lock();
         self.make_room(&mut inner, &key)?;
-        match self.blob_path(&image.digest) {
-            Some(path) => files::write_atomically(&path, &binary, 0o600).map_err(Error::io("write", path))?,
-            None => drop(inner.blobs.insert(image.digest.clone(), binary.into())),
+        let binary = Bytes::from(binary);
+        *self.arriving() = Some((image.digest.clone(), binary.clone()));
+        on_readable(&image);
+        let stored =
+            self.put(&mut inner, &image.digest, &binary).and_then(|()| self.point(&mut inner, key, image.clone()));
+        *self.arriving() = None;
+        if stored.is_err() {
+            // No name leads to these contents, so nothing would ever remove them or the code compiled from them.
+            self.collect(&mut inner, &image.digest);
         }
-        self.point(&mut inner, key, image.clone())?;
-        Ok(image)
+        stored.map(|()| image)
+    }
+
+    fn put(&self, inner: &mut Inner, digest: &str, binary: &[u8]) -> Result<(), Error> {
+        if let Some(path) = self.blob_path(digest) {
+            return files::write_atomically(&path, binary, 0o600).map_err(Error::io("write", path));
+        }
+        inner.blobs.insert(digest.to_owned(), binary.into());
+        Ok(())
     }
 
     /// Keeps a fetched image under a name and its canonical spelling. In a full store the oldest fetched image gives way.
@@ -278,6 +300,10 @@ impl ImageStore {
     ///
     /// When the store does not have them, or the disk fails.
     pub fn contents(&self, digest: &str) -> Result<Bytes, Error> {
+        if let Some((_, bytes)) = self.arriving().as_ref().filter(|(arriving, _)| arriving == digest) {
+            // A copy, so that the importing thread frees its own buffer. Under mimalloc a large block stays resident when another thread frees it.
+            return Ok(Bytes::copy_from_slice(bytes));
+        }
         if let Some(bytes) = self.lock().blobs.get(digest) {
             return Ok(Bytes::from_owner(Arc::clone(bytes)));
         }
@@ -287,6 +313,10 @@ impl ImageStore {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn arriving(&self) -> MutexGuard<'_, Option<(String, Bytes)>> {
+        self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn blob_path(&self, digest: &str) -> Option<PathBuf> {
@@ -361,6 +391,34 @@ mod tests {
         assert_eq!(store.find("docker.io/library/web:latest").unwrap(), image);
         assert_eq!(image.name, "web");
         assert!(store.contents(&image.digest).unwrap().starts_with(b"\0asm"));
+    }
+
+    #[test]
+    fn contents_are_readable_before_they_are_written_and_gone_if_that_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(Some(dir.path().into()), None).unwrap();
+        fs::remove_dir(dir.path().join("blobs")).unwrap();
+        let mut seen = None;
+        let imported = store.import_with("web", MODULE, |image| {
+            assert!(store.contents(&image.digest).is_ok());
+            seen = Some(image.digest.clone());
+        });
+        assert!(imported.is_err() && store.contents(&seen.unwrap()).is_err());
+    }
+
+    #[test]
+    fn no_reader_keeps_the_buffer_of_an_import_alive() {
+        let store = ImageStore::open(None, None).unwrap();
+        store.import_with("web", MODULE, |image| assert!(store.contents(&image.digest).unwrap().is_unique())).unwrap();
+    }
+
+    #[test]
+    fn an_import_that_cannot_write_the_index_leaves_nothing_to_compile() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(Some(dir.path().into()), None).unwrap();
+        fs::create_dir(dir.path().join("index.json")).unwrap();
+        assert!(store.import("web", MODULE).is_err());
+        assert_eq!(fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0);
     }
 
     #[test]

@@ -194,7 +194,12 @@ impl NodeAgent {
         let Some(purpose) = self.shared.requests.remove(&id) else { return };
         let context = Context { now, shared: &mut self.shared, out };
         match purpose {
-            Purpose::Pod(uid) => self.pods.answered(&uid, id, response, &context),
+            Purpose::Pod(uid) => {
+                if response.is_success() {
+                    self.node.retry_now();
+                }
+                self.pods.answered(&uid, id, response, &context);
+            }
             Purpose::RegisterNode | Purpose::NodeStatus => self.node.answered(&purpose, response, &context),
         }
     }

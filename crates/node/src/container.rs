@@ -27,7 +27,7 @@ use crate::probe::{ProbeKind, Prober, Verdict};
 use crate::reasons;
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
 use crate::runtime::{
-    ContainerError, ContainerId, ContainerSpec, Course, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
+    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
     RuntimeCommand, RuntimeKind, Security, Terminal,
 };
 use crate::{ContainerCheckpoint, EventType, security};
@@ -402,12 +402,7 @@ impl Container {
                 tty: self.spec.tty == Some(true),
             },
             pod: pod.told_metadata(&shared.config.name),
-            course: match self.role {
-                Role::Init => Course::Prepares,
-                Role::Sidecar | Role::Ephemeral => Course::Accompanies,
-                Role::Main if pod.restart_policy() == RestartPolicy::Always => Course::Serves,
-                Role::Main => Course::Completes,
-            },
+            course: self.role.course(pod.restart_policy()),
             stop_signal: own["lifecycle"]["stopSignal"].as_str().map(str::to_owned),
             termination_message_path: self
                 .spec

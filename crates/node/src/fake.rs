@@ -5,13 +5,15 @@
 //! the events that it leads to, each after a delay.
 
 mod pretence;
+mod resume;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::{Fields, Object, Uid};
+use coracle_api::{Object, Uid};
 use coracle_base::Now;
 
+use crate::pod_spec::ANNOTATIONS;
 use crate::runtime::{
     ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit, ImageError, ImageInfo, Login,
     ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage, VolumeSource,
@@ -19,9 +21,6 @@ use crate::runtime::{
 };
 
 use pretence::Load;
-
-/// The fields to read of a changed pod.
-const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
 
 /// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
 /// (the convention of kwok, <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
@@ -115,15 +114,18 @@ struct Container {
     load: Option<(Load, Now)>,
     used_nanos: u64,
     started: Option<Now>,
+    /// How long it had run under an earlier runtime at `started`.
+    ran_before: Duration,
     exit: Option<Exit>,
 }
 
 impl Container {
     fn new(spec: &ContainerSpec, now: Now) -> Result<Self, String> {
-        let (pretends, load) = (Box::new(pretence::script(spec)?), pretence::load(&spec.pod.annotations)?);
+        let (pretends, load) =
+            (Box::new(pretence::script(spec.course, &spec.pod.annotations)?), pretence::load(&spec.pod.annotations)?);
         let (image, env) = (spec.image.clone(), spec.env.clone());
         let load = load.map(|load| (load, now));
-        Ok(Self { image, env, pretends, load, used_nanos: 0, started: None, exit: None })
+        Ok(Self { image, env, pretends, load, used_nanos: 0, started: None, ran_before: Duration::ZERO, exit: None })
     }
 
     fn is_running(&self) -> bool {
@@ -181,7 +183,8 @@ impl FakeRuntime {
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
         // Most pods say nothing, and need not be read for that.
         let Some(uid) = &pod.metadata().uid else { return };
-        if !self.has_load(uid) && !std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(pretence::USAGE)) {
+        let names_usage = || std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(pretence::USAGE));
+        if !self.has_load(uid).is_some_and(|has_load| has_load || names_usage()) {
             return;
         }
         let value = pod.fields(ANNOTATIONS);
@@ -197,10 +200,11 @@ impl FakeRuntime {
         }
     }
 
-    fn has_load(&self, pod: &Uid) -> bool {
+    /// `None` for a pod without containers.
+    fn has_load(&self, pod: &Uid) -> Option<bool> {
         let first = ContainerId { pod: pod.clone(), container: String::new(), instance: 0 };
-        let mut of_pod = self.containers.range(first..).take_while(|(id, _)| id.pod == *pod);
-        of_pod.any(|(_, container)| container.load.is_some())
+        let of_pod = self.containers.range(first..).take_while(|(id, _)| id.pod == *pod);
+        of_pod.map(|(_, container)| container.load.is_some()).max()
     }
 
     /// Takes a command and returns its events, each with a delay.
@@ -317,7 +321,7 @@ impl FakeRuntime {
     fn existing(&self) -> Vec<ExistingContainer> {
         let existing = |(id, container): (&ContainerId, &Container)| ExistingContainer {
             id: id.clone(),
-            started_at: container.started.map(|now| now.wall),
+            started_at: container.started.map(|now| now.wall - container.ran_before),
             exit: container.exit.clone(),
             runtime: RuntimeKind::Wasm,
             runtime_id: None,
@@ -356,7 +360,7 @@ impl FakeRuntime {
         let Some((container, started)) = running.and_then(|c| Some((c, c.started?))) else {
             return ProbeResult::Failure("connection refused".into());
         };
-        if now.mono.saturating_since(started.mono) >= self.script_of(container).ready_after {
+        if container.ran_before + now.mono.saturating_since(started.mono) >= self.script_of(container).ready_after {
             ProbeResult::Success
         } else {
             ProbeResult::Failure("HTTP probe failed with statuscode: 503".into())

@@ -126,6 +126,13 @@ impl NodeReport {
         self.acknowledged = None;
     }
 
+    /// Ends the wait after a failure, because the API server takes writes again.
+    ///
+    /// While the Node is not Ready, the node lifecycle controller undoes each report of a ready pod, and the agent repeats it at once.
+    pub(crate) fn retry_now(&mut self) {
+        self.retry = None;
+    }
+
     /// Sends pending changes, one request at a time.
     pub(crate) fn advance(&mut self, ready: bool, context: &mut Context<'_>) {
         if self.in_flight.is_some() || self.retry.is_some_and(|retry| retry > context.now.mono) {

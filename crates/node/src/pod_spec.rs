@@ -1,6 +1,7 @@
 //! A pod as its worker reads it.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;
-use crate::runtime::PodMetadata;
+use crate::runtime::{Course, PodMetadata};
 
 /// `terminationGracePeriodSeconds` where a pod names none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -35,14 +36,34 @@ pub(crate) enum Role {
 }
 
 impl Role {
+    /// The course of a container in a pod with this policy.
+    pub(crate) fn course(self, policy: RestartPolicy) -> Course {
+        match self {
+            Self::Init => Course::Prepares,
+            Self::Sidecar | Self::Ephemeral => Course::Accompanies,
+            Self::Main if policy == RestartPolicy::Always => Course::Serves,
+            Self::Main => Course::Completes,
+        }
+    }
+
     /// Whether it is one of `spec.initContainers`.
     pub(crate) const fn is_init(self) -> bool {
         matches!(self, Self::Init | Self::Sidecar)
     }
 }
 
-/// The fields to read of a pod. Managed fields are larger than all the rest.
-const READ: Fields = Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
+/// The fields to read of a pod. Managed fields are larger than all the rest, and no node reads owners or tolerations.
+const READ: Fields = Fields::Except(&[
+    ("metadata", Fields::Except(&[("managedFields", Fields::Nothing), ("ownerReferences", Fields::Nothing)])),
+    ("spec", Fields::Except(&[("tolerations", Fields::Nothing)])),
+]);
+
+/// The annotations, which [`Metadata`] lacks.
+const ANNOTATED: (&str, Fields) = ("metadata", Fields::Only(&[("annotations", Fields::All)]));
+pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATED]);
+/// The fields to read of a pod whose spec has not changed.
+const OUTLINE: Fields = Fields::Only(&[ANNOTATED, ("status", Fields::Only(&[("conditions", CONDITION)]))]);
+const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All)]);
 
 /// A pod, decoded on demand. The decoded forms are many times larger than the object, which the node shares with the store.
 #[derive(Debug)]
@@ -51,6 +72,8 @@ pub(crate) struct PodView {
     pub(crate) uid: Uid,
     pub(crate) revision: Revision,
     pub(crate) object: Arc<Object>,
+    /// The digest of the annotations, which outlasts the decoded forms.
+    annotations: u64,
     value: OnceLock<Value>,
     typed: OnceLock<Arc<Typed>>,
 }
@@ -62,7 +85,7 @@ struct Typed {
     ephemeral: Vec<Container>,
 }
 
-/// The JSON of a pod without its managed fields.
+/// The JSON of a pod, as far as a node reads it.
 pub(crate) fn value_of(pod: &Object) -> Value {
     let mut value = pod.fields(READ);
     value["metadata"]["resourceVersion"] = pod.revision().to_string().into();
@@ -86,13 +109,38 @@ impl PodView {
     pub(crate) fn new(object: Arc<Object>, known: Option<&Self>) -> Option<Self> {
         let (uid, generation) = (object.metadata().uid.clone()?, object.metadata().generation);
         let (key, revision) = (object.key().clone(), object.revision());
-        let pod = Self { key, uid, revision, object, value: OnceLock::new(), typed: OnceLock::new() };
+        let value = value_of(&object);
+        let annotations = digest(&value["metadata"]["annotations"]);
+        let pod =
+            Self { key, uid, revision, object, annotations, value: OnceLock::from(value), typed: OnceLock::new() };
         let same = known.filter(|known| known.uid == pod.uid && known.metadata().generation == generation);
         let typed = match same.filter(|known| generation > 0 && known.is_sized_as(pod.value())) {
             Some(known) => known.typed.clone(),
             None => OnceLock::from(pod.decode()?),
         };
         Some(Self { typed, ..pod })
+    }
+
+    /// A later state of this pod, if only its status differs. The value is that status, with only the types and states of its conditions.
+    pub(crate) fn with_status_of(&self, object: &Arc<Object>) -> Option<(Self, Value)> {
+        if object.revision() < self.revision || self.metadata().generation == 0 || object.metadata() != self.metadata()
+        {
+            return None;
+        }
+        let mut outline = object.fields(OUTLINE);
+        if digest(&outline["metadata"]["annotations"]) != self.annotations {
+            return None;
+        }
+        let pod = Self {
+            key: object.key().clone(),
+            uid: self.uid.clone(),
+            revision: object.revision(),
+            object: Arc::clone(object),
+            annotations: self.annotations,
+            value: OnceLock::new(),
+            typed: self.typed.clone(),
+        };
+        Some((pod, outline["status"].take()))
     }
 
     /// Reads a pod from its JSON.
@@ -285,6 +333,13 @@ impl PodView {
             (true, false) => "Burstable",
         }
     }
+}
+
+/// A digest that stands in for a value in later comparisons.
+pub(crate) fn digest(value: &Value) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// A whole number of seconds of an object; negative counts as none.

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
+use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Timestamp};
 
 use crate::admission::Rejection;
@@ -90,6 +90,7 @@ pub(crate) struct PodWorker {
     /// The objects that the pod reads, sorted.
     references: Box<[ObjectKey]>,
     has_storage_limits: bool,
+    has_readiness_gates: bool,
     /// An object that the pod references has changed.
     objects_changed: bool,
     initialized: bool,
@@ -138,6 +139,7 @@ impl PodWorker {
             containers,
             references: volume::references(&pod).into_iter().collect(),
             has_storage_limits: storage::has_limits(&pod),
+            has_readiness_gates: pod.spec().readiness_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             objects_changed: false,
             initialized: false,
             started_at: started_at.unwrap_or(context.now.wall),
@@ -290,6 +292,26 @@ impl PodWorker {
         [containers, stopping, setup, report].into_iter().flatten().min()
     }
 
+    /// Whether the pod just runs and has reported so. Then neither the answer to that report nor its echo needs an advance.
+    pub(crate) fn is_steady(&self) -> bool {
+        self.step == Step::Running
+            && !self.objects_changed
+            && self.resize.is_allocated()
+            && self.report.is_current()
+            && self.containers.iter().all(|c| c.step == ContainerStep::Running || c.has_succeeded())
+    }
+
+    /// Takes a change of a steady pod's status without decoding the pod. `false`: the change needs [`Self::update`].
+    pub(crate) fn take_echo(&mut self, object: &Arc<Object>) -> bool {
+        if self.has_readiness_gates || !self.is_steady() {
+            return false;
+        }
+        let Some((pod, status)) = self.pod.with_status_of(object) else { return false };
+        self.report.compare(pod.revision, &status);
+        self.pod = Arc::new(pod);
+        self.report.is_current()
+    }
+
     /// The pod changed in the API.
     pub(crate) fn update(&mut self, pod: Arc<PodView>, context: &mut Context<'_>) {
         let pod = self.resize.hold_back(pod, self.pod.value());
@@ -355,10 +377,10 @@ impl PodWorker {
         self.report(context);
     }
 
-    /// Drops the decoded forms of the pod, unless an answer or the next probe is about to need them.
+    /// Drops the decoded forms of the pod, unless a report or the next probe is about to need them.
     pub(crate) fn rest(&mut self) {
-        let starts = |c: &Container| matches!(c.step, ContainerStep::Creating { .. } | ContainerStep::Starting);
-        if !self.report.is_idle() || self.containers.iter().any(|c| starts(c) || c.is_probed()) {
+        let waits = self.report.is_idle() || self.is_steady();
+        if !waits || self.containers.iter().any(Container::is_probed) {
             return;
         }
         if let Some(pod) = Arc::get_mut(&mut self.pod) {

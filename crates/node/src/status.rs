@@ -94,12 +94,14 @@ impl StatusParts<'_> {
         let mut set = |name: &str, value: Value| status.insert(name.into(), value);
         set("phase", json!(phase));
         set("qosClass", json!(self.pod.qos_class()));
-        set("startTime", json!(self.started_at.rfc3339()));
-        set("hostIP", json!(self.config.address.to_string()));
-        set("hostIPs", json!([{"ip": self.config.address.to_string()}]));
+        set("startTime", self.started_at.rfc3339().into());
+        let host = self.config.address.to_string();
+        set("hostIPs", json!([{"ip": host}]));
+        set("hostIP", host.into());
         if let Some(address) = self.address {
-            set("podIP", json!(address.to_string()));
-            set("podIPs", json!([{"ip": address.to_string()}]));
+            let address = address.to_string();
+            set("podIPs", json!([{"ip": address}]));
+            set("podIP", address.into());
         }
         if generation > 0 {
             set("observedGeneration", json!(generation));
@@ -246,11 +248,11 @@ impl StatusParts<'_> {
             "ready": !self.ended && container.is_ready() && matches!(container.role, Role::Main | Role::Sidecar),
             "started": !self.ended && container.started,
             "restartCount": container.instance.unwrap_or(0),
-            "state": self.state(container),
             "lastState": {},
         });
+        status["state"] = self.state(container);
         if let Some(id) = id {
-            status["containerID"] = json!(id);
+            status["containerID"] = id.into();
         }
         // An init container that is over counts as ready.
         if container.role == Role::Init && container.has_succeeded() {

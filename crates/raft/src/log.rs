@@ -14,6 +14,8 @@ pub(crate) struct Log {
     /// The entry before the first.
     base: SnapshotMark,
     entries: VecDeque<Entry>,
+    /// The payload bytes of `entries`.
+    bytes: usize,
     hard_state: HardState,
     /// The last snapshot, which can be sent; the raft crate begins with its membership.
     snapshot: SnapshotPointer,
@@ -23,7 +25,7 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) fn new(base: SnapshotMark, snapshot: SnapshotPointer, hard_state: HardState) -> Self {
-        Self { base, entries: VecDeque::new(), hard_state, snapshot, wanted: Cell::new(false) }
+        Self { base, entries: VecDeque::new(), bytes: 0, hard_state, snapshot, wanted: Cell::new(false) }
     }
 
     /// Appends entries, replacing any from the first entry's index on.
@@ -35,7 +37,9 @@ impl Log {
             "entry {} does not follow the log, which ends before {next}",
             first.index
         );
-        self.entries.truncate((first.index - self.base.index - 1) as usize);
+        let kept = self.position(first.index);
+        self.bytes -= self.entries.drain(kept..).map(|entry| entry.data.len()).sum::<usize>();
+        self.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         self.entries.extend(entries.iter().cloned());
     }
 
@@ -51,6 +55,7 @@ impl Log {
     /// Restarts the log after a snapshot from another member.
     pub(crate) fn restart(&mut self, snapshot: SnapshotPointer) {
         self.entries.clear();
+        self.bytes = 0;
         self.base = snapshot.mark;
         self.snapshot = snapshot;
     }
@@ -79,8 +84,13 @@ impl Log {
     pub(crate) fn compact(&mut self, index: u64) {
         while self.base.index < index {
             let Some(entry) = self.entries.pop_front() else { break };
+            self.bytes -= entry.data.len();
             self.base = SnapshotMark { index: entry.index, term: entry.term };
         }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn first(&self) -> u64 {

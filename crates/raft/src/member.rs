@@ -8,6 +8,7 @@ mod ready;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::time::Duration;
 
 use coracle_base::{Instant, Now, Rng};
 use raft::eraftpb::{self, Entry};
@@ -49,6 +50,8 @@ pub struct Member {
     drawn: usize,
     standing: Standing,
     next_tick: Instant,
+    /// How long this leader has not checked its majority.
+    unchecked: Duration,
     next_persist: PersistId,
     /// The raft crate's ready number for each batch in flight.
     persisting: VecDeque<(PersistId, u64)>,
@@ -59,6 +62,8 @@ pub struct Member {
     /// The current hard state, and the last one sent to the disk.
     hard_state: HardState,
     written: HardState,
+    /// The last batch that changed the term.
+    term_batch: Option<PersistId>,
     /// The memberships back to the last snapshot, each with its first index.
     memberships: VecDeque<(u64, Membership)>,
     /// This member's proposals, by index and term.
@@ -111,12 +116,14 @@ impl Member {
             drawn: low,
             standing: (0, StateRole::Follower, 0),
             next_tick,
+            unchecked: Duration::ZERO,
             next_persist: PersistId(1),
             persisting: VecDeque::new(),
             awaited: None,
             installing: None,
             hard_state: restored.hard_state,
             written: restored.hard_state,
+            term_batch: None,
             memberships: VecDeque::from([(mark.index, membership)]),
             proposals: BTreeMap::new(),
             reads,
@@ -159,6 +166,11 @@ impl Member {
     /// How this member stands, and its peers while it leads.
     pub fn status(&self) -> Status {
         status::status(self.config.id, &self.node, self.membership())
+    }
+
+    /// The payload bytes of the entries in memory.
+    pub fn log_bytes(&self) -> usize {
+        self.node.store().bytes()
     }
 
     /// When [`Input::Tick`] is due. The leader of a group of one needs no timer.
@@ -213,6 +225,7 @@ impl Member {
         self.read(now);
         self.pin_election_timeout();
         self.watch_disk(now);
+        self.answer_heartbeats_early(now);
         if self.node.store().take_wanted() {
             self.out.push(Output::SnapshotWanted);
         }

@@ -1,10 +1,10 @@
 //! Linearizable reads by read index. One round of heartbeats serves all waiting reads. The member repeats a lost round. The
 //! `raft` crate silently drops one without a leader, or before the term's first commit.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use coracle_base::Instant;
-use coracle_base::wire::Writer;
 
 /// Identifies a read. The reader chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,103 +22,92 @@ type Asked = (Instant, ReadId);
 #[derive(Debug)]
 pub(crate) struct Reads {
     /// Identifies this start of the member: an answer to an earlier start's round must not serve this one's.
-    start: (u64, u64),
+    start: Vec<u8>,
+    /// The number of the last round.
     rounds: u64,
-    /// Not yet in a round: a round serves only the reads that arrived before it.
-    waiting: Vec<Asked>,
-    round: Option<Round>,
-    /// Possible once the index is applied.
-    answered: Vec<(u64, Asked)>,
-}
-
-#[derive(Debug)]
-struct Round {
-    context: Vec<u8>,
-    asked: Instant,
-    reads: Vec<Asked>,
+    /// When the last round began, unless it was given up.
+    asked: Option<Instant>,
+    /// The oldest first, each with the first round that can serve it: a round serves only the reads that arrived before it.
+    waiting: VecDeque<(u64, Asked)>,
+    /// The oldest first, each possible once its index is applied.
+    answered: VecDeque<(u64, Asked)>,
 }
 
 impl Reads {
     pub(crate) fn new(start: (u64, u64)) -> Self {
-        Self { start, rounds: 0, waiting: Vec::new(), round: None, answered: Vec::new() }
+        let start = [start.0.to_be_bytes(), start.1.to_be_bytes()].concat();
+        Self { start, rounds: 0, asked: None, waiting: VecDeque::new(), answered: VecDeque::new() }
     }
 
     /// Takes a read in; false when too many wait.
     pub(crate) fn push(&mut self, read: ReadId, now: Instant) -> bool {
-        let on_their_way = self.round.as_ref().map_or(0, |round| round.reads.len());
-        let room = self.waiting.len() + on_their_way + self.answered.len() < READS_MAX;
+        let room = self.waiting.len() + self.answered.len() < READS_MAX;
         if room {
-            self.waiting.push((now, read));
+            self.waiting.push_back((self.rounds + 1, (now, read)));
         }
         room
     }
 
     /// The context of a round that is due: the first, or again when the last one has had no answer for `patience`.
     pub(crate) fn due(&mut self, now: Instant, patience: Duration) -> Option<Vec<u8>> {
-        match &self.round {
-            Some(round) if now.saturating_since(round.asked) < patience => return None,
-            None if self.waiting.is_empty() => return None,
-            _ => {}
+        if now < self.next_wakeup(patience)? {
+            return None;
         }
-        let mut reads = self.round.take().map_or_else(Vec::new, |round| round.reads);
-        reads.append(&mut self.waiting);
         self.rounds += 1;
-        let mut context = Writer::default();
-        for number in [self.start.0, self.start.1, self.rounds] {
-            context.number(number);
-        }
-        let context = context.finish();
-        self.round = Some(Round { context: context.clone(), asked: now, reads });
-        Some(context)
+        self.asked = Some(now);
+        Some([self.start.as_slice(), self.rounds.to_be_bytes().as_slice()].concat())
     }
 
     /// When [`Self::due`] or [`Self::expired`] has something to say without anything else happening.
     pub(crate) fn next_wakeup(&self, patience: Duration) -> Option<Instant> {
-        match &self.round {
-            Some(round) => Some(round.asked + patience),
-            None => self.waiting.first().map(|_| Instant::ZERO),
-        }
+        let (first, _) = self.waiting.front()?;
+        Some(self.asked.filter(|_| *first <= self.rounds).map_or(Instant::ZERO, |asked| asked + patience))
     }
 
     /// Gives up the round on its way, so that it is asked again at once.
     pub(crate) fn retry(&mut self) {
-        if let Some(round) = self.round.take() {
-            self.waiting.splice(0..0, round.reads);
-        }
+        self.asked = None;
     }
 
-    /// A round was answered: its reads are possible once `index` is applied.
+    /// A round was answered: its reads are possible once `index` is applied. The answer counts even after the round was repeated,
+    /// because a busy group answers every round late.
     pub(crate) fn answer(&mut self, context: &[u8], index: u64) {
-        if self.round.as_ref().is_some_and(|round| round.context == context)
-            && let Some(round) = self.round.take()
-        {
-            self.answered.extend(round.reads.into_iter().map(|read| (index, read)));
-        }
+        let number = context.strip_prefix(self.start.as_slice()).and_then(|rest| <[u8; 8]>::try_from(rest).ok());
+        let Some(round) = number.map(u64::from_be_bytes).filter(|round| *round <= self.rounds) else { return };
+        let served = self.waiting.partition_point(|(first, _)| *first <= round);
+        self.answered.extend(self.waiting.drain(..served).map(|(_, read)| (index, read)));
     }
 
     /// The reads that are possible now.
     pub(crate) fn possible(&mut self, applied: u64) -> impl Iterator<Item = ReadId> {
-        self.answered.extract_if(.., move |(index, _)| *index <= applied).map(|(_, (_, read))| read)
+        let possible = self.answered.iter().take_while(|(index, _)| *index <= applied).count();
+        self.answered.drain(..possible).map(|(_, (_, read))| read)
     }
 
     /// The reads that have waited too long, those among them that only wait for entries to be applied: where the disk hangs, none is.
     pub(crate) fn expired(&mut self, now: Instant) -> impl Iterator<Item = ReadId> {
-        let late = move |(asked, _): &mut Asked| now.saturating_since(*asked) > READ_WAIT;
-        let mut expired: Vec<Asked> = self.waiting.extract_if(.., late).collect();
-        expired.extend(self.answered.extract_if(.., |(_, read)| late(read)).map(|(_, read)| read));
-        if let Some(round) = &mut self.round {
-            expired.extend(round.reads.extract_if(.., late));
-        }
-        if self.round.as_ref().is_some_and(|round| round.reads.is_empty()) {
-            self.round = None;
-        }
-        expired.into_iter().map(|(_, read)| read)
+        let late = |(_, (asked, _)): &(u64, Asked)| now.saturating_since(*asked) > READ_WAIT;
+        let (answered, waiting) = (self.answered.partition_point(late), self.waiting.partition_point(late));
+        self.answered.drain(..answered).chain(self.waiting.drain(..waiting)).map(|(_, (_, read))| read)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_late_answer_serves_the_reads_before_its_round_and_no_others() {
+        let (mut reads, patience) = (Reads::new((1, 1)), Duration::from_millis(50));
+        assert!(reads.push(ReadId(1), Instant::ZERO));
+        let first = reads.due(Instant::ZERO, patience).unwrap();
+        assert!(reads.push(ReadId(2), Instant::ZERO));
+        let second = reads.due(Instant::ZERO + patience, patience).unwrap();
+        reads.answer(&first, 7);
+        assert_eq!(reads.possible(7).collect::<Vec<_>>(), [ReadId(1)]);
+        reads.answer(&second, 7);
+        assert_eq!(reads.possible(7).collect::<Vec<_>>(), [ReadId(2)]);
+    }
 
     #[test]
     fn a_read_whose_entries_are_never_applied_ends_with_its_time() {

@@ -32,6 +32,8 @@ const KEPT_MAX: usize = 64;
 pub(crate) const LARGE: u64 = 512 << 10;
 /// The niceness of a compilation that no container waits for: it gets a tenth of a busy core.
 const BACKGROUND: i32 = 10;
+/// The time that waiting containers get to start on quick code. Even nice threads delay them, through caches and the process's memory map.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Compiles, and remembers.
 #[derive(Debug)]
@@ -202,6 +204,7 @@ impl Compiler {
 
     /// Replaces a program's quick code. After a failure the quick code stays in use.
     async fn optimise_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
+        tokio::time::sleep(HEAD_START).await;
         let digest = job.digest.clone();
         let replaced = self.run(&self.background, job.cost, move |this| {
             let Some(program) = program.upgrade() else { return Ok(()) };

@@ -216,7 +216,8 @@ pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit
         // A service's start succeeds or fails by design: no status is lost.
         exit.message.take_if(|message| message == EXIT_STATUS_UNKNOWN);
         if exit.code == 0 {
-            exit = service::serve(shared, container).await;
+            // Boxed, so that a command's task has no room for a service.
+            exit = Box::pin(service::serve(shared, container)).await;
         }
     }
     let path = container.termination_message.clone();
@@ -276,21 +277,22 @@ fn ended(result: Result<(), ()>) -> wasmtime::Result<()> {
     result.map_err(|()| exit::Failure.into())
 }
 
+/// The large steps are boxed. Otherwise every guest would keep room for the largest one as long as it lives.
 async fn call(entry: Entry, store: &mut Store<Guest>) -> wasmtime::Result<()> {
     match entry {
         Entry::Module(pre) => {
-            let instance = pre.instantiate_async(&mut *store).await?;
+            let instance = Box::pin(pre.instantiate_async(&mut *store)).await?;
             let start = instance.get_typed_func::<(), ()>(&mut *store, "_start")?;
             start.call_async(&mut *store, ()).await
         }
         Entry::Command(Command::Wasi2(pre)) => {
-            let command = pre.instantiate_async(&mut *store).await?;
-            ended(command.wasi_cli_run().call_run(&mut *store).await?)
+            let command = Box::pin(pre.instantiate_async(&mut *store)).await?;
+            ended(Box::pin(command.wasi_cli_run().call_run(&mut *store)).await?)
         }
         Entry::Command(Command::Wasi3(pre)) => {
-            let command = pre.instantiate_async(&mut *store).await?;
+            let command = Box::pin(pre.instantiate_async(&mut *store)).await?;
             let run = async |accessor: &Accessor<Guest>| command.wasi_cli_run().call_run(accessor).await;
-            ended(store.run_concurrent(run).await??)
+            ended(Box::pin(store.run_concurrent(run)).await??)
         }
     }
 }

@@ -134,6 +134,8 @@ impl Flavor {
         if compiler == Strategy::Winch {
             // Cranelift still compiles the trampolines, and only a native debugger reads unwind tables.
             config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows));
+            // A single thread writes these tables while the pod waits. Without them a trap still names its functions, but no offsets.
+            config.generate_address_map(false).debug_symbols(false);
         }
         let is_concurrent = calls == Calls::Concurrent;
         config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);

@@ -24,6 +24,7 @@ mod options;
 mod account;
 mod placement;
 mod priority;
+mod shutdown;
 mod slices;
 mod thread_time;
 mod wakes;

@@ -6,8 +6,12 @@
 //!
 //! Requests of one instance take turns only where the guest lets them: one that computes for long holds up those that its instance has taken.
 //!
-//! wasmtime's `ProxyHandler` has a similar queue, but it spawns each instance's task itself and offers no way to wrap it.
-//! The runtime needs that task inside `Sliced`, to charge its CPU time and to enforce `limits.cpu`.
+//! `wasmtime_wasi_http::handler::ProxyHandler` has a similar queue. In version 48 it cannot replace this module:
+//!
+//! - Its private `start_worker` passes each instance's future to `tokio::spawn`, and no hook surrounds a poll. The runtime needs that future
+//!   inside `Sliced`, which charges its CPU time and moves it to another thread when it spins.
+//! - Its worker stays available when a guest waits and then spins, so new requests queue behind that guest.
+//! - Its worker runs a queued request even if the client has left.
 
 use std::collections::VecDeque;
 use std::fmt;

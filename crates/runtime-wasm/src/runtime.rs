@@ -27,10 +27,10 @@ use crate::network::Side;
 use crate::options::{Placement, WasmOptions};
 use crate::placement::{Inline, Spawner};
 use crate::pod::{self, PodWorker};
-use crate::priority;
 use crate::probe::{self, Target};
 use crate::session;
 use crate::shared::{PullRequest, Shared};
+use crate::shutdown;
 use crate::slices::{Slicing, Ticker, WITH_FILES_MAX};
 
 /// Threads for commands, connections and probes; guests have their own.
@@ -54,7 +54,8 @@ pub struct WasmRuntime {
 }
 
 /// The queues of the pods' workers. They are bounded by the agent, which waits for answers before it asks again.
-type Pods = Arc<Mutex<BTreeMap<Uid, mpsc::UnboundedSender<RuntimeCommand>>>>;
+/// Commands are boxed, because even an empty queue has room for 32 of them.
+type Pods = Arc<Mutex<BTreeMap<Uid, mpsc::UnboundedSender<Box<RuntimeCommand>>>>>;
 
 impl fmt::Debug for WasmRuntime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -125,11 +126,11 @@ impl WasmRuntime {
     /// Waits for the disk. Fails on an invalid name, on bytes that are not WebAssembly, and beyond
     /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
-        let image = self.shared.images.import(name, bytes)?;
-        if self.threads.is_some() && code_size(bytes) >= LARGE {
-            self.shared.compile_ahead(image.clone());
-        }
-        Ok(image)
+        self.shared.images.import_with(name, bytes, |image| {
+            if self.threads.is_some() && code_size(bytes) >= LARGE {
+                self.shared.compile_ahead(image.clone());
+            }
+        })
     }
 
     /// Whether it has an image of this name, imported or built in.
@@ -168,11 +169,11 @@ impl WasmRuntime {
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
         match pods.entry(pod) {
             // A worker takes itself out under the same lock: a queue that is here is served.
-            Entry::Occupied(queue) => drop(queue.get().send(command)),
+            Entry::Occupied(queue) => drop(queue.get().send(Box::new(command))),
             Entry::Vacant(vacant) if starts => {
                 let uid = vacant.key().clone();
                 let (sender, receiver) = mpsc::unbounded_channel();
-                let _ = sender.send(command);
+                let _ = sender.send(Box::new(command));
                 vacant.insert(sender);
                 let worker = PodWorker::new(Arc::clone(&self.shared), uid.clone());
                 self.shared.io.spawn(work(Arc::clone(&self.pods), uid, worker, receiver));
@@ -187,9 +188,10 @@ impl WasmRuntime {
     }
 }
 
-async fn work(pods: Pods, uid: Uid, mut worker: PodWorker, mut queue: mpsc::UnboundedReceiver<RuntimeCommand>) {
+async fn work(pods: Pods, uid: Uid, mut worker: PodWorker, mut queue: mpsc::UnboundedReceiver<Box<RuntimeCommand>>) {
     while let Some(command) = queue.recv().await {
-        worker.carry_out(command).await;
+        // Boxed, so that an idle pod keeps no room for the state of a command.
+        Box::pin(worker.carry_out(*command)).await;
         let mut pods = pods.lock().unwrap_or_else(PoisonError::into_inner);
         if worker.is_gone() && queue.is_empty() {
             pods.remove(&uid);
@@ -231,17 +233,16 @@ fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]
         .thread_name("coracle-wasm")
         .enable_all()
         .build()?;
-    let guests = |name: &str, slice| {
+    let guests = |name: &str| {
         Builder::new_multi_thread()
             .worker_threads(guest_threads.max(1))
             // A component with files has its own thread. Modules use blocking threads, as do the reads and writes of WASI 0.3.
             .max_blocking_threads(WITH_FILES_MAX + BLOCKING_THREADS_MAX)
             .thread_name(name)
-            .on_thread_start(move || priority::for_answering(slice))
             .enable_all()
             .build()
     };
-    Ok([io, guests("coracle-service", priority::SERVICES)?, guests("coracle-guest", priority::OTHERS)?])
+    Ok([io, guests("coracle-service")?, guests("coracle-guest")?])
 }
 
 impl Runtime for WasmRuntime {
@@ -347,8 +348,9 @@ impl Drop for WasmRuntime {
         self.shared.slicing.close();
         self.shared.io.end();
         // Not a plain drop: that waits for the threads, and panics where the owner is itself asynchronous.
-        for threads in self.threads.take().into_iter().flatten().rev() {
-            threads.shutdown_background();
+        if let Some([io, services, guests]) = self.threads.take() {
+            shutdown::after_guests([guests, services], self.shared.slicing.clone(), shutdown::PATIENCE);
+            io.shutdown_background();
         }
         if let Some(Err(error)) = self.temporary.take().map(tempfile::TempDir::close) {
             tracing::warn!(%error, "cannot remove a temporary folder");

@@ -4,6 +4,7 @@
 mod outcome;
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,7 +37,7 @@ use crate::program::{Code, Handler};
 use crate::reuse::{self, AtWork, Busy, Pool, Seen, Worker};
 use crate::shared::Shared;
 use crate::slices::Sliced;
-use crate::wakes::{Aside, at_once};
+use crate::wakes::Aside;
 
 /// The port of a service whose container names none.
 const DEFAULT_PORT: u16 = 8080;
@@ -235,7 +236,7 @@ impl Service {
         let is_over = tokio::select! {
             biased;
             () = &mut left => return None,
-            _ = at_once(|cx| connection.poll_without_shutdown(cx)) => true,
+            _ = poll_fn(|cx| connection.poll_without_shutdown(cx)) => true,
             () = Aside::new(self.reached(Phase::Draining)) => false,
         };
         if !is_over {
@@ -244,7 +245,7 @@ impl Service {
             tokio::select! {
                 biased;
                 () = &mut left => return None,
-                _ = at_once(|cx| connection.poll_without_shutdown(cx)) => {}
+                _ = poll_fn(|cx| connection.poll_without_shutdown(cx)) => {}
                 () = Aside::new(self.reached(Phase::Closed)) => return None,
             }
         }

@@ -1,20 +1,32 @@
 //! The CPU scheduler of guests. It enforces `limits.cpu`, and it keeps a guest that computes from delaying a guest that answers.
 //!
 //! 1. A guest is a future, wrapped in [`Sliced`]. The [`Ticker`] advances wasmtime's epoch every millisecond, and running guests then yield.
-//!    The ticker sleeps while no guest runs.
-//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container over its quota sleeps. `thread_time.rs` measures the poll,
-//!    without a system call if it was short.
+//!    A *slice* is a guest's time until that yield. The ticker sleeps while no guest runs.
+//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container over its quota sleeps. `thread_time.rs` measures the poll.
 //! 3. A guest that waits before its slice ends *answers*. It runs on tokio's threads, beside its connections.
 //! 4. A guest that uses up its slice *spins*. It moves to a thread of its own (`spinning.rs`) until it waits again. `wakes.rs` tells a yield
 //!    from a wait: a yielding future wakes itself.
-//! 5. The kernel chooses between the threads. A spinning guest's thread is the nicer, the less CPU its container requests (`priority.rs`).
+//! 5. The kernel chooses between the threads. Spinning threads have a low priority (a high *niceness*), and a larger `requests.cpu`
+//!    raises it (`priority.rs`).
 //! 6. Busy services would starve those threads. So `shares.rs` lowers the niceness until spinning guests get half of the services' time,
 //!    both weighted by their requests.
 //!
-//! A component with files may block its thread, so tokio's other tasks leave that thread first. Under virtual time there are no threads and
-//! no ticker: a slice is a count of instructions. `permits.rs` and `reuse.rs` decide how many instances exist, not when they run.
+//! The remaining rules refine these steps:
 //!
-//! The bench `wasm-cpu` measures steps 1 and 2, `wasm-http` step 3, `wasm-hostile` steps 4 and 5, and `wasm-shares` step 6.
+//! - The first tick after a wait ends no slice that has just begun ([`is_over`]).
+//! - No tick interrupts the host, so a long write of output checks the clock itself ([`poll_yield`]).
+//! - Ticks are rarer while only spinning guests run.
+//! - A spinning guest over its quota sleeps on its own thread, so the pause wakes no other thread.
+//! - The number of spinning threads has a bound. Further guests take turns.
+//! - Services and commands answer on separate threads.
+//! - A reused instance that wakes itself continues at once, because tokio would wake another thread (`wakes.rs`, `reuse.rs`).
+//! - A reused instance with several requests lets its connections read more, and then answers them together.
+//! - A reused instance spins only after several slices in a row. Its queued requests then go to another instance.
+//! - A component with files may block its thread, so tokio's other tasks leave that thread first.
+//!
+//! Under virtual time there are no threads and no ticker: a slice is a count of instructions. `permits.rs` only bounds the number of instances.
+//!
+//! The bench `wasm-cpu` measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4 and 5, and `wasm-shares` step 6.
 
 use std::cell::Cell;
 use std::fmt;
@@ -35,7 +47,7 @@ use crate::account::Account;
 use crate::engine::Metering;
 use crate::shares::{Shares, Spins};
 use crate::spinning::{Away, Left, Threads};
-use crate::thread_time::{Turn, Whole};
+use crate::thread_time::Whole;
 use crate::wakes::{Noted, Notes};
 
 /// The length of an epoch tick, and of a time slice.
@@ -192,6 +204,11 @@ impl Ticker {
         self.wake();
     }
 
+    /// A guest counts itself as running before it asks this. So either `shutdown.rs` sees the guest, or the guest begins no slice.
+    fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::SeqCst)
+    }
+
     fn tick(&self) {
         let (mut idle, mut answered, mut seen) = (0_u32, 0, Duration::ZERO);
         while self.advance() || !self.closed.load(Ordering::SeqCst) {
@@ -319,6 +336,12 @@ impl Slicing {
         }
     }
 
+    /// Whether a thread is in a guest's turn.
+    pub(crate) fn runs_guests(&self) -> bool {
+        let Self::Ticks(ticker) = self else { return false };
+        ticker.shares.is_spinning() || ticker.answering.load(Ordering::SeqCst) as u32 != 0
+    }
+
     /// Ends the thread, where there is one.
     pub(crate) fn close(&self) {
         if let Self::Ticks(ticker) = self {
@@ -370,9 +393,12 @@ impl<F: Future> Guest<F> {
     /// A slice on a thread that answers.
     fn answer(&mut self, ticker: &Ticker, account: &Account, task: &Waker) -> Poll<F::Output> {
         let _answers = ticker.answers();
-        let turn = Turn::begin();
-        let polled = self.run(task, Slice::Begins, turn.began());
-        let nanos = turn.end();
+        if ticker.is_closed() {
+            return Poll::Pending;
+        }
+        let (now, mut time) = (Instant::now(), Whole::begin());
+        let polled = self.run(task, Slice::Begins, now);
+        let nanos = time.look();
         account.charge_cpu(nanos);
         ticker.shares.answered(nanos, account.weight.load(Ordering::Relaxed));
         polled
@@ -391,6 +417,9 @@ impl<F: Future> Guest<F> {
         let _is_watched = self.has_files.then(|| ticker.answers());
         let (mut since, mut slice, mut time) = (Instant::now(), Slice::Begins, Whole::begin());
         loop {
+            if ticker.is_closed() {
+                return Poll::Pending;
+            }
             let now = Instant::now();
             let polled = self.run(task, slice, now);
             slice = Slice::Runs;
@@ -461,6 +490,9 @@ where
     /// Its next turn by the clock, here or away.
     fn poll_ticks(&mut self, ticker: &Arc<Ticker>, cx: &mut Context<'_>) -> Poll<Turned<F>> {
         if self.away.is_none() {
+            if ticker.is_closed() {
+                return Poll::Pending;
+            }
             if self.poll_quotas(cx).is_pending() {
                 // While it pauses another one may have the turn that it was waiting for.
                 self.line = None;

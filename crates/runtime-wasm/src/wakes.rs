@@ -1,6 +1,5 @@
 //! Tracks the wake-ups of a task and its parts, to avoid needless polls.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -107,28 +106,10 @@ impl<F: Future> Future for Aside<F> {
     }
 }
 
-/// How often a future is polled again at once before others have their turn.
-const AT_ONCE_MAX: usize = 8;
-
-/// Polls until ready, and polls again at once after a wake-up during the poll. Leaving that to tokio would wake an idle thread, which may take
-/// this one's CPU.
-pub(crate) async fn at_once<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    let mut notes = Notes::default();
-    poll_fn(|cx| {
-        for _ in 0..AT_ONCE_MAX {
-            let polled = poll(&mut Context::from_waker(notes.begin(cx.waker())));
-            if !notes.end() || polled.is_ready() {
-                return polled;
-            }
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await
-}
-
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+
     use super::*;
 
     #[test]
@@ -167,29 +148,5 @@ mod tests {
         assert!(Pin::new(&mut aside).poll(&mut Context::from_waker(Waker::noop())).is_ready());
         assert_eq!(polls, 3);
         assert!(waker.is_some());
-    }
-
-    #[test]
-    fn a_future_that_wakes_itself_goes_on_at_once_and_leaves_others_their_turn_after_a_while() {
-        let task = Noted::new(Waker::noop());
-        let waker_of_task = Waker::from(Arc::clone(&task));
-        let mut cx = Context::from_waker(&waker_of_task);
-        let mut polls = 0;
-        let mut wakes_itself = |times: usize| {
-            polls = 0;
-            let future = at_once(|cx| {
-                polls += 1;
-                if polls <= times {
-                    cx.waker().wake_by_ref();
-                }
-                Poll::<()>::Pending
-            });
-            assert!(std::pin::pin!(future).poll(&mut cx).is_pending());
-            polls
-        };
-        assert_eq!(wakes_itself(2), 3);
-        assert!(!task.was_woken());
-        assert_eq!(wakes_itself(usize::MAX), AT_ONCE_MAX);
-        assert!(task.was_woken());
     }
 }

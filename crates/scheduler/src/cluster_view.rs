@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api::{Fields, Object, ObjectKey, Quantity, Uid};
+use coracle_store::NameKey;
 
 use crate::affinity::Surroundings;
-use crate::pod_info::PodInfo;
+use crate::pod_info::{PodInfo, PodKey};
 use crate::resources::Resources;
+use crate::score::default_places;
 use crate::terms::{Labels, Taint, items};
 
 /// For how many templates the surroundings are kept. Each placement adjusts all of them.
@@ -22,6 +24,8 @@ const FIELDS: Fields = Fields::Only(&[
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeSpec {
     pub(crate) labels: Labels,
+    /// Its place in each topology of the default spread.
+    pub(crate) places: [Option<NameKey>; 2],
     pub(crate) taints: Vec<Taint>,
     pub(crate) unschedulable: bool,
     /// Whether the node declares the restart action `RestartAllContainers`.
@@ -37,6 +41,7 @@ impl NodeSpec {
         let pods_max: Quantity = allocatable["pods"].as_str().and_then(|text| text.parse().ok()).unwrap_or_default();
         Self {
             labels: object.metadata().labels.clone(),
+            places: default_places(&object.metadata().labels),
             taints: items(&node["spec"]["taints"]).iter().map(Taint::of).collect(),
             unschedulable: node["spec"]["unschedulable"] == true,
             restarts_all: coracle_api::pod::is_declared(node, coracle_api::pod::FEATURE_RESTART_ALL),
@@ -92,7 +97,7 @@ pub(crate) struct ClusterView {
     /// Nodes that pods name, but that do not exist.
     absent: BTreeMap<Arc<str>, Node>,
     /// Pods by key, with their node, which may not be there (yet).
-    placed: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
+    placed: BTreeMap<PodKey, (Arc<str>, Arc<PodInfo>)>,
     /// The pods whose terms other pods must respect.
     with_terms: BTreeSet<ObjectKey>,
     /// Pods that wait for victims to leave a node, which is kept for them.
@@ -137,6 +142,9 @@ impl ClusterView {
     /// Notes that a pod came to a node (`sign` is 1) or left it (-1).
     fn moved(&mut self, other: &PodInfo, node: &str, sign: i64) {
         self.version += 1;
+        if self.followed.is_empty() {
+            return;
+        }
         let Some(node) = self.nodes.get(node) else { return };
         let mut followed = std::mem::take(&mut self.followed);
         for (pod, around) in &mut followed {
@@ -157,14 +165,14 @@ impl ClusterView {
 
     /// Whether nothing that placement looks at differs between a pod that is placed and a newer state of it.
     pub(crate) fn is_up_to_date(&self, object: &Object) -> bool {
-        self.placed.get(object.key()).is_some_and(|(node, pod)| {
+        self.placed.get(&PodKey::of(object.key())).is_some_and(|(node, pod)| {
             **node == *object.attribute("spec.nodeName") && pod.node_name == **node && pod.describes(object)
         })
     }
 
     /// A pod as its node counts it; `None` if it has no node.
     pub(crate) fn placed_pod(&self, pod: &ObjectKey) -> Option<&Arc<PodInfo>> {
-        self.placed.get(pod).map(|(_, pod)| pod)
+        self.placed.get(&PodKey::of(pod)).map(|(_, pod)| pod)
     }
 
     pub(crate) fn placed(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {
@@ -172,7 +180,7 @@ impl ClusterView {
     }
 
     pub(crate) fn placed_with_terms(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {
-        let placed = self.with_terms.iter().filter_map(|key| self.placed.get(key));
+        let placed = self.with_terms.iter().filter_map(|key| self.placed.get(&PodKey::of(key)));
         placed.filter_map(|(node, pod)| Some((self.nodes.get(node)?, pod)))
     }
 
@@ -216,12 +224,25 @@ impl ClusterView {
         if pod.has_pod_terms() {
             self.with_terms.insert(pod.key.clone());
         }
-        self.placed.insert(pod.key.clone(), (Arc::clone(node), Arc::clone(pod)));
+        self.placed.insert(PodKey::of(&pod.key), (Arc::clone(node), Arc::clone(pod)));
+    }
+
+    /// Takes the bound state of an assumed pod, which changes no sum. Returns false if the pod holds no place on its node.
+    pub(crate) fn confirm(&mut self, pod: &Arc<PodInfo>) -> bool {
+        if let Some((node, known)) = self.placed.get_mut(&PodKey::of(&pod.key))
+            && **node == *pod.node_name
+            && let Some(listed) = self.nodes.get_mut(&**node).and_then(|node| node.pods.get_mut(&pod.key))
+        {
+            *known = Arc::clone(pod);
+            *listed = Arc::clone(pod);
+            return true;
+        }
+        false
     }
 
     /// Takes a pod off its node.
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<(Arc<str>, Arc<PodInfo>)> {
-        let (node, pod) = self.placed.remove(key)?;
+        let (node, pod) = self.placed.remove(&PodKey::of(key))?;
         self.with_terms.remove(key);
         if let Some(node) = self.nodes.get_mut(&node) {
             node.remove(&pod);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_api::{Fields, Object, ObjectKey, Uid, storage};
 use coracle_base::Timestamp;
+use coracle_store::NameKey;
 use serde_json::Value;
 
 use crate::resources::{Resources, held_by, requests_of, weights_of};
@@ -15,6 +16,16 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// How many templates, and how many sets of labels, are remembered for sharing.
 const SHARED_MAX: usize = 256;
+
+/// A pod's name and namespace, for large maps whose order does not matter. It compares faster than an [`ObjectKey`].
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PodKey(NameKey, Arc<str>);
+
+impl PodKey {
+    pub(crate) fn of(key: &ObjectKey) -> Self {
+        Self(NameKey::of(&key.name), Arc::clone(&key.namespace))
+    }
+}
 
 /// A port of the node that a pod takes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,26 +132,37 @@ impl Shared {
     }
 }
 
-/// Skips the container fields that do not affect placement.
-const CONTAINERS: Fields = Fields::Except(&[
-    ("args", Fields::Nothing),
-    ("command", Fields::Nothing),
-    ("env", Fields::Nothing),
-    ("envFrom", Fields::Nothing),
-    ("lifecycle", Fields::Nothing),
-    ("livenessProbe", Fields::Nothing),
-    ("readinessProbe", Fields::Nothing),
-    ("securityContext", Fields::Nothing),
-    ("startupProbe", Fields::Nothing),
-    ("volumeMounts", Fields::Nothing),
+/// The container fields that affect placement.
+const CONTAINERS: Fields = Fields::Only(&[
+    ("name", Fields::All),
+    ("ports", Fields::All),
+    ("resources", Fields::All),
+    ("restartPolicy", Fields::All),
+    ("restartPolicyRules", Fields::All),
+]);
+
+/// The fields of the spec that affect placement.
+const SPEC: Fields = Fields::Only(&[
+    ("containers", CONTAINERS),
+    ("initContainers", CONTAINERS),
+    ("ephemeralContainers", CONTAINERS),
+    ("affinity", Fields::All),
+    ("hostNetwork", Fields::All),
+    ("nodeName", Fields::All),
+    ("nodeSelector", Fields::All),
+    ("overhead", Fields::All),
+    ("preemptionPolicy", Fields::All),
+    ("priority", Fields::All),
+    ("resources", Fields::All),
+    ("schedulerName", Fields::All),
+    ("schedulingGates", Fields::All),
+    ("tolerations", Fields::All),
+    ("topologySpreadConstraints", Fields::All),
 ]);
 
 /// The fields to read of a pod: every pod that is created is read, and most of its text is of no interest here.
 const FIELDS: Fields = Fields::Only(&[
-    (
-        "spec",
-        Fields::Except(&[("containers", CONTAINERS), ("initContainers", CONTAINERS), ("volumes", Fields::Nothing)]),
-    ),
+    ("spec", SPEC),
     ("status", Fields::Only(&[("nominatedNodeName", Fields::All), ("phase", Fields::All), ("startTime", Fields::All)])),
 ]);
 

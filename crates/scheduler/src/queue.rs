@@ -7,6 +7,8 @@ use std::time::Duration;
 use coracle_api::ObjectKey;
 use coracle_base::{DelayQueue, Instant};
 
+use crate::pod_info::PodKey;
+
 /// The first wait after a failure, and the longest.
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -38,7 +40,7 @@ struct Entry {
 /// The queue; it holds every pod that has no node, each once.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    entries: BTreeMap<ObjectKey, Entry>,
+    entries: BTreeMap<PodKey, Entry>,
     ready: BTreeMap<(Reverse<i64>, u64), ObjectKey>,
     timers: DelayQueue<ObjectKey>,
     /// The pods that were taken or put aside since the last [`Self::wake_all`]. That call skips all others.
@@ -51,12 +53,12 @@ pub(crate) struct Queue {
 impl Queue {
     /// Adds a pod, or retries a changed one.
     pub(crate) fn add(&mut self, key: &ObjectKey, priority: i64, now: Instant) {
-        match self.entries.get_mut(key) {
+        match self.entries.get_mut(&PodKey::of(key)) {
             None => {
                 let order = self.next_order;
                 self.next_order += 1;
                 let entry = Entry { priority, order, failures: 0, rested_at: now, place: Place::Aside };
-                self.entries.insert(key.clone(), entry);
+                self.entries.insert(PodKey::of(key), entry);
                 self.wake(key, now);
             }
             Some(entry) => {
@@ -73,7 +75,7 @@ impl Queue {
     }
 
     pub(crate) fn remove(&mut self, key: &ObjectKey) {
-        if let Some(entry) = self.entries.remove(key) {
+        if let Some(entry) = self.entries.remove(&PodKey::of(key)) {
             self.ready.remove(&(Reverse(entry.priority), entry.order));
             self.timers.remove(key);
             self.wakeable.remove(key);
@@ -88,7 +90,7 @@ impl Queue {
         }
         let (_, key) = self.ready.pop_first()?;
         self.waiting_for_pods.remove(&key);
-        if let Some(entry) = self.entries.get_mut(&key) {
+        if let Some(entry) = self.entries.get_mut(&PodKey::of(&key)) {
             entry.place = Place::Deciding { changed: false };
             self.wakeable.insert(key.clone());
         }
@@ -97,7 +99,7 @@ impl Queue {
 
     /// A pod that was taken could not be placed: it is put aside, unless something changed since, and rests before it is tried again.
     pub(crate) fn put_aside(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
         let changed = entry.place == Place::Deciding { changed: true };
         entry.failures += 1;
         entry.rested_at = now + backoff(entry.failures);
@@ -111,7 +113,7 @@ impl Queue {
 
     /// A pod that was taken is tried again after its back-off: the decision on it could not be carried out.
     pub(crate) fn retry(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
         entry.failures += 1;
         entry.rested_at = now + backoff(entry.failures);
         entry.place = Place::Aside;
@@ -120,7 +122,7 @@ impl Queue {
 
     /// A pod that was taken waits for its claims, at most until a time. That is no failure, so it has no back-off.
     pub(crate) fn hold(&mut self, key: &ObjectKey, until: Instant, now: Instant) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
         let Place::Deciding { changed } = entry.place else { return };
         entry.place = Place::Aside;
         self.timers.set(key.clone(), if changed { now } else { until });
@@ -151,7 +153,7 @@ impl Queue {
     }
 
     pub(crate) fn wake(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
         match entry.place {
             Place::Ready | Place::Resting => {}
             Place::Deciding { .. } => entry.place = Place::Deciding { changed: true },
@@ -164,7 +166,7 @@ impl Queue {
     }
 
     fn make_ready(&mut self, key: &ObjectKey) {
-        if let Some(entry) = self.entries.get_mut(key) {
+        if let Some(entry) = self.entries.get_mut(&PodKey::of(key)) {
             entry.place = Place::Ready;
             self.timers.remove(key);
             self.ready.insert((Reverse(entry.priority), entry.order), key.clone());

@@ -161,6 +161,11 @@ impl Scheduler {
         if self.sweep.is_over() { self.queue.next_wakeup() } else { Some(Instant::ZERO) }
     }
 
+    /// Whether [`Self::schedule`] has slices of a resync left.
+    pub fn is_resyncing(&self) -> bool {
+        !self.sweep.is_over()
+    }
+
     fn take(&mut self, object: &Arc<Object>) {
         let resource = &object.key().resource;
         if *resource == PODS {
@@ -184,6 +189,7 @@ impl Scheduler {
             return;
         }
         let bound = self.assumed.get(key).and_then(|(assumed, _)| assumed.bound_as(object));
+        let is_as_assumed = bound.is_some();
         let pod = bound.or_else(|| read(object, || PodInfo::of(object, &mut self.shared)));
         let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else { return self.lose(key) };
         if !pod.node_name.is_empty() {
@@ -191,6 +197,9 @@ impl Scheduler {
             self.queue.remove(key);
             self.pods.remove(key);
             self.assumed.remove(key);
+            if is_as_assumed && self.cluster.confirm(&pod) {
+                return;
+            }
             let node: Arc<str> = pod.node_name.as_str().into();
             match self.cluster.placed_pod(key) {
                 // A resized pod may leave room.

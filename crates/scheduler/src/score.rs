@@ -1,10 +1,11 @@
 //! Which of the nodes that can take a pod is the best: 0 to 100 from each plugin, times its weight.
 
-use std::collections::BTreeMap;
+use coracle_store::NameKey;
 
 use crate::affinity::Surroundings;
 use crate::cluster_view::Node;
 use crate::pod_info::PodInfo;
+use crate::terms::Labels;
 
 const MAX: i64 = 100;
 /// The weights of Kubernetes' default plugins.
@@ -90,29 +91,42 @@ fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
         let value = node.spec.labels.get(&constraint.topology_key);
         // A node outside the topology is the worst of all.
         let here = value.map_or(i64::from(i32::MAX), |value| counts.counts.get(value).copied().unwrap_or(0));
-        weigh(here, counts.counts.len(), constraint.max_skew)
+        weigh(here, weight_of(counts.counts.len()), constraint.max_skew)
     });
     parts.sum()
 }
 
-fn weigh(count: i64, places: usize, max_skew: i64) -> i64 {
-    (count as f64 * ((places + 2) as f64).ln()).round() as i64 + max_skew - 1
+/// The weight of one pod in a topology with this many places.
+fn weight_of(places: usize) -> f64 {
+    ((places + 2) as f64).ln()
+}
+
+fn weigh(count: i64, weight: f64, max_skew: i64) -> i64 {
+    (count as f64 * weight).round() as i64 + max_skew - 1
+}
+
+/// The place of a node with these labels in each default topology.
+pub(crate) fn default_places(labels: &Labels) -> [Option<NameKey>; 2] {
+    DEFAULT_TOPOLOGIES.map(|(topology, _)| labels.get(topology).map(|value| NameKey::copied(value)))
 }
 
 /// The default spread: how many pods of the same controller are where each node is.
 fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
     let here = |node: &Node| pod.owner.as_ref().and_then(|owner| node.by_owner.get(owner)).copied().unwrap_or(0);
     let mut sums = vec![0; nodes.len()];
-    for (topology, max_skew) in DEFAULT_TOPOLOGIES {
-        let mut places: BTreeMap<&str, i64> = BTreeMap::new();
-        for node in nodes {
-            if let Some(value) = node.spec.labels.get(topology) {
-                *places.entry(value).or_insert(0) += here(node);
-            }
-        }
-        for (sum, node) in sums.iter_mut().zip(nodes) {
-            if let Some(value) = node.spec.labels.get(topology) {
-                *sum += weigh(places[value.as_str()], places.len(), max_skew);
+    for (topology, (_, max_skew)) in DEFAULT_TOPOLOGIES.into_iter().enumerate() {
+        let mut members: Vec<(&NameKey, usize)> = nodes
+            .iter()
+            .enumerate()
+            .filter_map(|(at, node)| Some((node.spec.places[topology].as_ref()?, at)))
+            .collect();
+        members.sort_unstable();
+        let places: Vec<_> = members.chunk_by(|a, b| a.0 == b.0).collect();
+        let weight = weight_of(places.len());
+        for place in places {
+            let score = weigh(place.iter().map(|(_, at)| here(nodes[*at])).sum(), weight, max_skew);
+            for (_, at) in place {
+                sums[*at] += score;
             }
         }
     }

@@ -71,6 +71,9 @@ fn check_preconditions(root: &Root, preconditions: &[Precondition]) -> Result<()
 
 /// Watchers get one event for each key and revision, so a transaction may write a key only once.
 fn check_keys(writes: &[Write]) -> Result<(), Refused> {
+    if writes.len() < 2 {
+        return Ok(());
+    }
     let mut keys = BTreeSet::new();
     match writes.iter().map(Write::key).find(|key| !keys.insert(*key)) {
         Some(twice) => Err(Refused::Malformed(twice.clone())),
@@ -149,13 +152,19 @@ impl Draft<'_> {
     }
 
     fn put(&mut self, key: &ObjectKey, body: Bytes, attributes: Attributes) -> Result<Arc<Object>, Refused> {
-        if let Some(old) = self.root.object(key)
+        let old = self.root.object(key);
+        if let Some(old) = old
             && *old.body() == body
             && *old.attributes() == attributes
         {
             return Ok(old.clone());
         }
-        let new = Object::from_body(key.clone(), self.revision, body, attributes);
+        // All states of an object and the indexes share one copy of its names.
+        let key = old.map_or(key, |old| old.key());
+        let new = match old {
+            Some(old) => old.updated(self.revision, body, attributes),
+            None => Object::from_body(key.clone(), self.revision, body, attributes),
+        };
         let new = Arc::new(new.map_err(|error| Refused::Malformed(error.key))?);
         tell_unreadable(&new);
         self.edits.objects.push((key.clone(), Some(new.clone())));

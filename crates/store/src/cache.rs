@@ -6,9 +6,11 @@ use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::{Object, Revision};
+use coracle_base::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -17,6 +19,10 @@ use crate::registries::Registries;
 /// The rough size of a decoded object with its entry, as a multiple of its body: for a whole object, and for a partial type.
 const WHOLE_FACTOR: usize = 4;
 const READ_FACTOR: usize = 1;
+/// How long a value stays without a reader. Most values belong to replaced objects, and would fill the cache over hours.
+const UNREAD_MAX: Duration = Duration::from_mins(1);
+/// The values that one call of [`TypedCache::expire`] examines, because a step of the brain must stay short.
+const EXAMINED_MAX: usize = 32;
 
 /// A bounded cache; the oldest entry leaves first.
 pub(crate) struct TypedCache {
@@ -29,7 +35,10 @@ pub(crate) struct TypedCache {
 struct Entries {
     bytes: usize,
     typed: BTreeMap<Key, Typed>,
-    order: VecDeque<Key>,
+    /// Each key with the time at which it entered the queue.
+    order: VecDeque<(Key, Timestamp)>,
+    /// The store's time at the last expiry.
+    now: Timestamp,
 }
 
 /// The body's address stands for its bytes: the entry holds the body, so no other body gets the address meanwhile.
@@ -39,6 +48,8 @@ struct Typed {
     body: Bytes,
     /// Bytes that it takes, roughly.
     cost: usize,
+    /// Whether a reader took the value since its key entered the queue.
+    was_read: bool,
     value: Arc<dyn Any + Send + Sync>,
 }
 
@@ -50,8 +61,11 @@ impl TypedCache {
     /// The typed view of an object; `None` when it does not decode.
     pub(crate) fn decode<T: DeserializeOwned + Send + Sync + 'static>(&self, object: &Object) -> Option<Arc<T>> {
         let key = (object.body().as_ptr().addr(), object.revision(), TypeId::of::<T>());
-        let same_body = |typed: &&Typed| typed.body.len() == object.body().len();
-        let cached = self.lock().typed.get(&key).filter(same_body).map(|typed| typed.value.clone());
+        let same_body = |typed: &&mut Typed| typed.body.len() == object.body().len();
+        let cached = self.lock().typed.get_mut(&key).filter(same_body).map(|typed| {
+            typed.was_read = true;
+            typed.value.clone()
+        });
         if let Some(value) = cached {
             return value.downcast().ok();
         }
@@ -60,7 +74,7 @@ impl TypedCache {
                 let value = Arc::new(value);
                 let factor = if TypeId::of::<T>() == TypeId::of::<Value>() { WHOLE_FACTOR } else { READ_FACTOR };
                 let body = object.body().clone();
-                self.insert(key, Typed { cost: body.len() * factor, body, value: value.clone() });
+                self.insert(key, Typed { cost: body.len() * factor, body, was_read: false, value: value.clone() });
                 Some(value)
             }
             Err(error) => {
@@ -71,16 +85,36 @@ impl TypedCache {
         }
     }
 
+    /// Drops some values that no reader has taken lately.
+    pub(crate) fn expire(&self, now: Timestamp) {
+        let mut entries = self.lock();
+        entries.now = now;
+        for _ in 0..EXAMINED_MAX {
+            let Some((key, _)) = entries.order.pop_front_if(|(_, since)| *since + UNREAD_MAX < now) else { break };
+            if entries.typed.get_mut(&key).is_some_and(|typed| std::mem::take(&mut typed.was_read)) {
+                entries.order.push_back((key, now));
+            } else if let Some(typed) = entries.typed.remove(&key) {
+                entries.bytes -= typed.cost;
+            }
+        }
+    }
+
+    /// The estimated bytes of all values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
     fn insert(&self, key: Key, typed: Typed) {
         let mut entries = self.lock();
         entries.bytes += typed.cost;
+        let now = entries.now;
         match entries.typed.insert(key, typed) {
             // Another thread decoded the same at the same time.
             Some(twin) => entries.bytes -= twin.cost,
-            None => entries.order.push_back(key),
+            None => entries.order.push_back((key, now)),
         }
         while entries.bytes > self.bytes_max
-            && let Some(oldest) = entries.order.pop_front()
+            && let Some((oldest, _)) = entries.order.pop_front()
         {
             if let Some(typed) = entries.typed.remove(&oldest) {
                 entries.bytes -= typed.cost;

@@ -10,6 +10,7 @@ mod pools;
 mod registries;
 mod root;
 mod settlement;
+mod sort_key;
 mod state;
 mod sweep;
 mod transaction;
@@ -17,6 +18,7 @@ mod view;
 mod window;
 
 pub use settlement::{Pool, Render, Settlement, Want};
+pub use sort_key::{NameKey, SortKey};
 pub use state::{CodecError, Store, StoreOptions};
 pub use sweep::Sweep;
 pub use transaction::{Applied, Entry, Precondition, Refused, Transaction, Write};

@@ -9,6 +9,7 @@ use coracle_api::{GroupResource, Object, ObjectKey, Revision, Uid};
 use imbl::{OrdMap, OrdSet};
 
 use crate::pools::Pools;
+use crate::{NameKey, SortKey};
 
 /// The name prefix of an index over a label instead of an attribute.
 const LABELS: &str = "metadata.labels.";
@@ -26,11 +27,18 @@ pub(crate) struct Root {
     indexed: Arc<[(String, String)]>,
     /// A resource stays here when its last object is gone, for its last change: there are as many as kinds were ever stored.
     tables: OrdMap<Arc<GroupResource>, Arc<Table>>,
-    /// The dependents of each owner.
-    owned: OrdMap<Uid, OrdSet<Arc<ObjectKey>>>,
+    /// The names of the dependents of each owner.
+    owned: OrdMap<Arc<Dependents>, OrdSet<NameKey>>,
     /// Uids are unique: the API server draws them.
-    uids: OrdMap<Uid, Arc<ObjectKey>>,
+    uids: OrdMap<UidKey, Arc<ObjectKey>>,
 }
+
+/// An owner, and a resource and a namespace in which it has dependents.
+type Dependents = (Uid, GroupResource, Arc<str>);
+/// A UUID fits inline.
+type UidKey = SortKey<5>;
+/// An IPv4 address fits inline.
+type ValueKey = SortKey<2>;
 
 /// The objects of one resource.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,13 +52,31 @@ pub(crate) struct Table {
 }
 
 /// The objects of a resource in one namespace by name; never empty within a table.
-type Namespace = OrdMap<Arc<str>, Arc<Object>>;
+type Namespace = OrdMap<NameKey, Arc<Object>>;
 
 /// The namespaces and names of a resource's objects by the value of one attribute.
 #[derive(Clone, Debug, PartialEq)]
 struct AttributeIndex {
     attribute: Arc<str>,
-    keys: OrdMap<Arc<str>, OrdSet<NamespacedName>>,
+    keys: OrdMap<ValueKey, Holders>,
+}
+
+/// The objects with one value of an attribute. An address has one holder, and a set would allocate a whole node for it.
+#[derive(Clone, Debug, PartialEq)]
+enum Holders {
+    One(Arc<NamespacedName>),
+    /// At least two.
+    Many(OrdSet<NamespacedName>),
+}
+
+impl Holders {
+    fn names(&self) -> impl Iterator<Item = &NamespacedName> {
+        let (one, many) = match self {
+            Self::One(one) => (Some(&**one), None),
+            Self::Many(many) => (None, Some(many)),
+        };
+        one.into_iter().chain(many.into_iter().flatten())
+    }
 }
 
 /// A namespace and a name.
@@ -71,7 +97,7 @@ impl Root {
     }
 
     pub(crate) fn object(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
-        self.table(&key.resource)?.namespaces.get(&*key.namespace)?.get(&*key.name)
+        self.table(&key.resource)?.namespaces.get(&*key.namespace)?.get(&NameKey::of(&key.name))
     }
 
     pub(crate) fn table(&self, resource: &GroupResource) -> Option<&Table> {
@@ -83,11 +109,18 @@ impl Root {
     }
 
     pub(crate) fn by_uid(&self, uid: &Uid) -> Option<&Arc<Object>> {
-        self.object(self.uids.get(uid)?)
+        self.object(self.uids.get(&UidKey::of(&uid.0))?)
     }
 
     pub(crate) fn owned_by<'a>(&'a self, owner: &Uid) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        self.owned.get(owner).into_iter().flatten().filter_map(|key| self.object(key))
+        let owner = owner.clone();
+        let first: Dependents = (owner.clone(), GroupResource::builtin("", ""), Arc::default());
+        let groups = self.owned.range::<_, Dependents>(first..).take_while(move |(group, _)| group.0 == owner);
+        groups.flat_map(move |(group, names)| {
+            let (_, resource, namespace) = &**group;
+            let objects = self.table(resource).and_then(|table| table.namespaces.get(namespace));
+            names.iter().filter_map(move |name| objects?.get(name))
+        })
     }
 
     /// Whether the options ask for an index.
@@ -177,31 +210,33 @@ impl Root {
 
     fn link(&mut self, object: &Object) {
         let meta = object.metadata();
-        if meta.uid.is_none() && meta.owner_references.is_empty() {
-            return;
-        }
-        let key = Arc::new(object.key().clone());
+        let key = object.key();
         for owner in &meta.owner_references {
-            self.owned.entry(owner.uid.clone()).or_default().insert(key.clone());
+            self.owned.entry(Arc::new(dependents(&owner.uid, key))).or_default().insert(NameKey::of(&key.name));
         }
         if let Some(uid) = &meta.uid {
-            self.uids.insert(uid.clone(), key);
+            self.uids.insert(UidKey::of(&uid.0), Arc::new(key.clone()));
         }
     }
 
     fn unlink(&mut self, object: &Object) {
         for owner in &object.metadata().owner_references {
-            if let Some(keys) = self.owned.get_mut(&owner.uid) {
-                keys.remove(object.key());
+            let group = dependents(&owner.uid, object.key());
+            if let Some(keys) = self.owned.get_mut(&group) {
+                keys.remove(&NameKey::of(&object.key().name));
                 if keys.is_empty() {
-                    self.owned.remove(&owner.uid);
+                    self.owned.remove(&group);
                 }
             }
         }
         if let Some(uid) = &object.metadata().uid {
-            self.uids.remove(uid);
+            self.uids.remove(&UidKey::of(&uid.0));
         }
     }
+}
+
+fn dependents(owner: &Uid, key: &ObjectKey) -> Dependents {
+    (owner.clone(), key.resource.clone(), key.namespace.clone())
 }
 
 /// Whether the uid and owner indexes hold the same for both.
@@ -249,19 +284,21 @@ impl Table {
         value: &str,
     ) -> Option<impl Iterator<Item = &'a Arc<Object>> + use<'a>> {
         let index = self.attributes.iter().find(|index| *index.attribute == *attribute)?;
-        let keys = index.keys.get(value).into_iter().flatten();
-        Some(keys.filter_map(|(namespace, name)| self.namespaces.get(namespace)?.get(name)))
+        let keys = index.keys.get(&ValueKey::copied(value)).into_iter().flat_map(Holders::names);
+        Some(keys.filter_map(|(namespace, name)| self.namespaces.get(namespace)?.get(&NameKey::of(name))))
     }
 
     fn behind<'a>(&'a self, namespace: &str, name: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let objects = self.namespaces.get(namespace);
-        let range = objects.map(|objects| objects.range::<_, str>((Bound::Excluded(name), Bound::Unbounded)));
+        let bounds = (Bound::Excluded(NameKey::copied(name)), Bound::Unbounded);
+        let range = objects.map(|objects| objects.range::<_, NameKey>(bounds));
         range.into_iter().flatten().map(|(_, object)| object)
     }
 
     fn put(&mut self, object: &Arc<Object>) -> Option<Arc<Object>> {
         let key = object.key();
-        let old = self.namespaces.entry(key.namespace.clone()).or_default().insert(key.name.clone(), object.clone());
+        let old =
+            self.namespaces.entry(key.namespace.clone()).or_default().insert(NameKey::of(&key.name), object.clone());
         if old.is_none() {
             self.count += 1;
         }
@@ -274,18 +311,14 @@ impl Table {
                 Some(other) => index.remove(other, key),
                 None => {}
             }
-            let keys = match index.keys.get_mut(value) {
-                Some(keys) => keys,
-                None => index.keys.entry(value.into()).or_default(),
-            };
-            keys.insert((key.namespace.clone(), key.name.clone()));
+            index.insert(value, key);
         }
         old
     }
 
     fn remove(&mut self, key: &ObjectKey) -> Option<Arc<Object>> {
         let objects = self.namespaces.get_mut(&*key.namespace)?;
-        let old = objects.remove(&*key.name)?;
+        let old = objects.remove(&NameKey::of(&key.name))?;
         if objects.is_empty() {
             self.namespaces.remove(&*key.namespace);
             self.bytes.remove(&*key.namespace);
@@ -309,12 +342,31 @@ fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
 }
 
 impl AttributeIndex {
+    /// Adds a key that the value lacks.
+    fn insert(&mut self, value: &str, key: &ObjectKey) {
+        let (value, name) = (ValueKey::copied(value), (key.namespace.clone(), key.name.clone()));
+        let Some(holders) = self.keys.get_mut(&value) else {
+            self.keys.insert(value, Holders::One(Arc::new(name)));
+            return;
+        };
+        if let Holders::One(one) = holders {
+            *holders = Holders::Many(OrdSet::unit((**one).clone()));
+        }
+        if let Holders::Many(many) = holders {
+            many.insert(name);
+        }
+    }
+
+    /// Removes a key that the value has.
     fn remove(&mut self, value: &str, key: &ObjectKey) {
-        if let Some(keys) = self.keys.get_mut(value) {
-            keys.remove(&(key.namespace.clone(), key.name.clone()));
-            if keys.is_empty() {
-                self.keys.remove(value);
-            }
+        let value = ValueKey::copied(value);
+        let Some(Holders::Many(many)) = self.keys.get_mut(&value) else {
+            self.keys.remove(&value);
+            return;
+        };
+        many.remove(&(key.namespace.clone(), key.name.clone()));
+        if let Some(last) = many.get_min().filter(|_| many.len() == 1).cloned() {
+            self.keys.insert(value, Holders::One(Arc::new(last)));
         }
     }
 }

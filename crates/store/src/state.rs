@@ -74,6 +74,7 @@ impl Store {
     /// Applies one entry of the log, made in `term`; one result for each of its transactions.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Vec<Result<Applied, Refused>> {
         self.time = self.time.max(entry.time);
+        self.cache.expire(self.time);
         let before = self.root.revision;
         let results = entry.transactions.iter().map(|transaction| self.apply_one(term, transaction)).collect();
         // An expired watcher lists everything again, so a larger state gets a larger window.

@@ -128,6 +128,16 @@ impl View {
         self.root.bytes
     }
 
+    /// The estimated bytes of the watch window.
+    pub fn window_bytes(&self) -> usize {
+        self.window().bytes()
+    }
+
+    /// The estimated bytes of the cache behind [`Self::decode`].
+    pub fn cache_bytes(&self) -> usize {
+        self.cache.bytes()
+    }
+
     /// The resources that have objects.
     pub fn resources(&self) -> Vec<GroupResource> {
         let used = self.root.tables().filter(|(_, table)| table.count(None) > 0);

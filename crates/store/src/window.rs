@@ -115,6 +115,11 @@ impl Window {
         }
     }
 
+    /// The estimated bytes of the kept changes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The kept revisions, oldest first; the changes of the first are not kept.
     pub(crate) fn steps(&self) -> &Vector<Arc<Step>> {
         &self.steps

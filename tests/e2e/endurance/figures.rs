@@ -125,10 +125,12 @@ impl Kept {
 /// A process's resource usage, if the system reports it.
 fn taken(process: u32) -> Option<[f64; TAKEN.len()]> {
     let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let number = |field: &str| -> Option<f64> {
-        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
-        line.split_whitespace().next()?.parse().ok()
-    };
     let files = fs::read_dir(format!("/proc/{process}/fd")).ok()?.count();
-    Some([number("VmRSS:")? / 1024.0, files as f64, number("Threads:")?])
+    Some([number(&status, "VmRSS:")? / 1024.0, files as f64, number(&status, "Threads:")?])
+}
+
+/// The number after `field` in the first line that begins with it.
+pub(super) fn number(text: &str, field: &str) -> Option<f64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
+    line.split_whitespace().next()?.parse().ok()
 }

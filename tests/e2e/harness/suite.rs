@@ -1,6 +1,5 @@
 //! The runner of this executable: it takes libtest's arguments and prints its lines, and knows each test's requirements.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::panic::resume_unwind;
@@ -21,8 +20,6 @@ use super::{needs, panics};
 const REQUIRE: &str = "CORACLE_TESTS_REQUIRE";
 /// After this time a test is named that still runs, as libtest does it.
 const SLOW: Duration = Duration::from_mins(1);
-/// How many of the tests that took longest are named at the end, where there were more.
-const SLOWEST: usize = 10;
 
 /// One test. The macro [`tests`](crate::tests) makes it.
 #[derive(Debug)]
@@ -74,8 +71,8 @@ struct Run {
     is_strict: bool,
     /// The tests that run, and since when.
     running: Mutex<BTreeMap<String, Instant>>,
-    /// How long each test took that has ended.
-    ended: Mutex<Vec<(Duration, String)>>,
+    /// The duration, start and name of each test that has ended.
+    ended: Mutex<Vec<(Duration, Instant, String)>>,
 }
 
 /// A test's place in the queue. Dropping it lets the next test ask for a turn.
@@ -107,9 +104,14 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
         let fits = |name: &str, filter: &String| if usual.exact { name == filter } else { name.contains(filter) };
         tests.retain(|(_, test)| filters.iter().any(|filter| fits(&test.full_name(), filter)));
     }
-    // Large tests begin first, so that small tests fill the gaps at the end. Exclusive tests come last.
+    // Busy tests are the longest and begin first. Exclusive tests come last.
+    // Tests of several members mostly wait, so they run among the small ones, which compute. They advance faster, so small tests fill the end.
     // The modules take turns, because the tests of one module compete for one resource, such as Docker or the compiler.
-    tests.sort_by_key(|(row, test)| (test.needs.contains(&Need::Alone), Reverse(needs::places(test.needs)), *row));
+    tests.sort_by_key(|(row, test)| {
+        let is_busy = test.needs.contains(&Need::Busy);
+        let round = if is_busy { *row } else { *row / needs::places(test.needs) as usize };
+        (test.needs.contains(&Need::Alone), !is_busy, round)
+    });
     let run = Arc::new(Run {
         turns: Turns::new(usual.test_threads),
         is_strict: is_required || usual.ignored || usual.include_ignored,
@@ -128,7 +130,7 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
     let watching = Arc::clone(&run);
     thread::spawn(move || watching.name_slow_tests());
     let conclusion = libtest_mimic::run(&usual, trials);
-    run.name_slowest_tests();
+    run.print_times();
     conclusion.exit_code()
 }
 
@@ -163,7 +165,7 @@ impl Run {
         // In a thread of its name, which a panic names.
         let ended = thread::Builder::new().name(name.clone()).spawn(test.run).map(thread::JoinHandle::join);
         self.running().remove(&name);
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner).push((began.elapsed(), name));
+        self.ended.lock().unwrap_or_else(PoisonError::into_inner).push((began.elapsed(), began, name));
         drop(turn);
         match ended {
             Ok(Ok(())) => Ok(Completion::Completed),
@@ -196,14 +198,15 @@ impl Run {
         }
     }
 
-    /// Prints the slowest tests.
-    fn name_slowest_tests(&self) {
+    /// Prints each test's duration and start, the slowest first.
+    fn print_times(&self) {
         let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        if ended.len() > SLOWEST {
+        if let Some(first) = ended.iter().map(|(_, began, _)| *began).min() {
             ended.sort_unstable_by(|a, b| b.cmp(a));
-            let _ = writeln!(std::io::stdout(), "the slowest tests:");
-            for (time, name) in ended.iter().take(SLOWEST) {
-                let _ = writeln!(std::io::stdout(), "{:6.1} s  {name}", time.as_secs_f64());
+            let _ = writeln!(std::io::stdout(), "    took  began at  test");
+            for (took, began, name) in &*ended {
+                let (took, began) = (took.as_secs_f64(), began.duration_since(first).as_secs_f64());
+                let _ = writeln!(std::io::stdout(), "{took:6.1} s  {began:6.1} s  {name}");
             }
         }
     }

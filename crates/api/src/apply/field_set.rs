@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use serde_json::{Map, Value};
 
 use super::path::PathElement;
+use crate::canonical::write_text;
 
 /// FieldsV1 that does not read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -232,6 +233,52 @@ impl FieldSet {
         map
     }
 
+    /// The canonical text of [`Self::to_json`].
+    pub(super) fn to_text(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(1024);
+        self.write(false, &mut out);
+        out
+    }
+
+    fn write(&self, itself: bool, out: &mut Vec<u8>) {
+        if self.is_empty() {
+            return out.extend_from_slice(b"{}");
+        }
+        out.push(b'{');
+        if itself {
+            out.extend_from_slice(br#"".":{},"#);
+        }
+        // Fields sort before all other elements, and among themselves as their texts do.
+        if matches!(self.nodes.last(), Some(Node { element: PathElement::Field(_), .. })) {
+            let mut text = String::with_capacity(64);
+            for node in &self.nodes {
+                let PathElement::Field(name) = &node.element else { continue };
+                if !text.is_empty() {
+                    out.push(b',');
+                }
+                text.clear();
+                text.push_str("f:");
+                text.push_str(name);
+                write_text(&text, out);
+                out.push(b':');
+                node.children.write(node.member, out);
+            }
+            return out.push(b'}');
+        }
+        // Other elements sort by their values, and the canonical text by their bytes.
+        let mut named: Vec<(String, &Node)> = self.nodes.iter().map(|node| (node.element.encode(), node)).collect();
+        named.sort_by(|left, right| left.0.cmp(&right.0));
+        for (index, (name, node)) in named.iter().enumerate() {
+            if index > 0 {
+                out.push(b',');
+            }
+            write_text(name, out);
+            out.push(b':');
+            node.children.write(node.member, out);
+        }
+        out.push(b'}');
+    }
+
     /// Reads FieldsV1; kinds of path elements that are not known are left out.
     pub fn from_json(value: &Value) -> Result<Self, DecodeError> {
         Self::decode(value).map(|(set, _)| set)
@@ -271,6 +318,7 @@ mod tests {
             "v:\"q\"": {}, "v:1.5": {}, "i:3": {}
         }});
         assert_eq!(set(value.clone()).to_json(), value);
+        assert_eq!(set(value.clone()).to_text(), crate::canonical_json(&value));
         assert_eq!(set(json!({})), FieldSet::new());
         assert_eq!(set(json!({"x:unknown": {}, "f:a": {}})), set(json!({"f:a": {}})));
         for bad in [json!({"f": {}}), json!({"k:{": {}}), json!({"k:{\"a\":{}}": {}}), json!([]), json!({"f:a": 1})] {

@@ -1,11 +1,14 @@
 //! `metadata.managedFields`: the owners of an object's fields, and their tracking for writes other than apply.
 
+mod status;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use coracle_base::Timestamp;
 use serde_json::{Map, Value};
 
+pub use self::status::track_status;
 use super::compare::{Comparison, compare};
 use super::field_set::FieldSet;
 use super::typed::Spec;
@@ -150,31 +153,8 @@ impl Managed {
     pub(super) fn decode(list: Option<&Value>) -> Result<Self, DecodeError> {
         let mut entries = BTreeMap::new();
         for (index, value) in list.and_then(Value::as_array).into_iter().flatten().enumerate() {
-            let text = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default();
-            let operation = match text("operation") {
-                "Apply" => Operation::Apply,
-                "Update" => Operation::Update,
-                _ => return Err(DecodeError::Operation),
-            };
-            let api_version = text("apiVersion");
-            if api_version.is_empty() {
-                return Err(DecodeError::ApiVersion);
-            }
-            match text("fieldsType") {
-                "FieldsV1" => {}
-                "" => return Err(DecodeError::NoFieldsType { index }),
-                found => return Err(DecodeError::FieldsType { found: found.to_owned(), index }),
-            }
-            let fields = match value.get("fieldsV1") {
-                None | Some(Value::Null) => FieldSet::new(),
-                Some(fields) => FieldSet::from_json(fields).map_err(DecodeError::Fields)?,
-            };
-            let identity = Identity {
-                manager: text("manager").to_owned(),
-                ..Identity::new("", operation, api_version, text("subresource"))
-            };
-            let time = Timestamp::parse(text("time")).ok();
-            entries.insert(identity, Entry { api_version: api_version.to_owned(), time, fields });
+            let (identity, entry) = Entry::decode(index, value)?;
+            entries.insert(identity, entry);
         }
         Ok(Self { entries })
     }
@@ -182,13 +162,7 @@ impl Managed {
     /// The value of `metadata.managedFields`: appliers first, then by time; `None` without entries.
     fn encode(&self) -> Option<Value> {
         let mut entries: Vec<(&Identity, &Entry)> = self.entries.iter().collect();
-        entries.sort_by(|(left, old), (right, new)| {
-            let key = |identity: &Identity, entry: &Entry| (identity.operation, entry.seconds());
-            key(left, old).cmp(&key(right, new)).then_with(|| {
-                let rest = (&left.manager, &old.api_version, &left.subresource);
-                rest.cmp(&(&right.manager, &new.api_version, &right.subresource))
-            })
-        });
+        entries.sort_by_key(|&(identity, entry)| entry.rank(identity));
         let values: Vec<Value> = entries.into_iter().map(|(identity, entry)| entry.encode(identity)).collect();
         if values.is_empty() { None } else { Some(Value::Array(values)) }
     }
@@ -247,6 +221,9 @@ impl Managed {
 
     /// Throws the oldest `Update` entries of a version together until there are few enough.
     fn throw_old_updates_together(&mut self) {
+        if self.entries.len() <= UPDATE_ENTRIES_MAX {
+            return;
+        }
         let updates = |(identity, entry): (&Identity, &Entry)| {
             (identity.operation == Operation::Update).then(|| (entry.seconds(), identity.clone()))
         };
@@ -280,6 +257,39 @@ impl Managed {
 }
 
 impl Entry {
+    fn decode(index: usize, value: &Value) -> Result<(Identity, Self), DecodeError> {
+        let text = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default();
+        let operation = match text("operation") {
+            "Apply" => Operation::Apply,
+            "Update" => Operation::Update,
+            _ => return Err(DecodeError::Operation),
+        };
+        let api_version = text("apiVersion");
+        if api_version.is_empty() {
+            return Err(DecodeError::ApiVersion);
+        }
+        match text("fieldsType") {
+            "FieldsV1" => {}
+            "" => return Err(DecodeError::NoFieldsType { index }),
+            found => return Err(DecodeError::FieldsType { found: found.to_owned(), index }),
+        }
+        let fields = match value.get("fieldsV1") {
+            None | Some(Value::Null) => FieldSet::new(),
+            Some(fields) => FieldSet::from_json(fields).map_err(DecodeError::Fields)?,
+        };
+        let identity = Identity {
+            manager: text("manager").to_owned(),
+            ..Identity::new("", operation, api_version, text("subresource"))
+        };
+        let time = Timestamp::parse(text("time")).ok();
+        Ok((identity, Self { api_version: api_version.to_owned(), time, fields }))
+    }
+
+    /// The key by which `metadata.managedFields` is sorted.
+    fn rank<'a>(&'a self, identity: &'a Identity) -> (Operation, i64, &'a str, &'a str, &'a str) {
+        (identity.operation, self.seconds(), &identity.manager, &self.api_version, &identity.subresource)
+    }
+
     fn seconds(&self) -> i64 {
         self.time.map_or(0, Timestamp::as_secs)
     }

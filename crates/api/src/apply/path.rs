@@ -8,6 +8,7 @@ use std::fmt;
 use serde_json::{Map, Value};
 
 use super::field_set::DecodeError;
+use crate::canonical::{write_text, write_value};
 
 /// A scalar that identifies an item. Whole numbers are one value however they were written, as JSON has them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,18 +108,18 @@ impl PathElement {
                 out
             }
             Self::Key(keys) => {
-                let mut out = String::with_capacity(64);
-                out.push_str("k:{");
+                let mut out = Vec::with_capacity(64);
+                out.extend_from_slice(b"k:{");
                 for (index, (name, value)) in keys.iter().enumerate() {
                     if index > 0 {
-                        out.push(',');
+                        out.push(b',');
                     }
-                    out.push_str(&Value::from(name.as_str()).to_string());
-                    out.push(':');
-                    out.push_str(&value.to_string());
+                    write_text(name, &mut out);
+                    out.push(b':');
+                    write_value(&value.to_value(), &mut out);
                 }
-                out.push('}');
-                out
+                out.push(b'}');
+                String::from_utf8(out).expect("JSON is UTF-8")
             }
             Self::Value(value) => format!("v:{value}"),
             Self::Index(index) => format!("i:{index}"),

@@ -59,20 +59,23 @@ impl Kind {
 
     /// A custom kind that says nothing of its spec, with a set and a keyed list beside it.
     fn custom() -> Self {
-        let field = |name: &str, shape| (name.to_owned(), Field { pointer: true, ..Field::new(name, shape) });
+        let field = |name: &str, shape| Field { pointer: true, ..Field::new(name, shape) };
         let fields = [
             field("apiVersion", Shape::String),
             field("kind", Shape::String),
             field("metadata", Shape::Any),
             field("spec", Shape::Any),
             field("status", Shape::Any),
-            ("set".into(), Field { list_type: ListType::Set, ..field("set", Shape::List(Shape::String.into())).1 }),
+            Field { list_type: ListType::Set, ..field("set", Shape::List(Shape::String.into())) },
         ];
         let items = Shape::List(Shape::Object(TypeId(1)).into());
         let items = Field { list_type: ListType::Map(vec!["id".into()]), ..Field::new("items", items) };
-        let item =
-            Type { name: "io.ex.v1.Item".into(), fields: [field("id", Shape::String)].into(), ..Type::default() };
-        let fields = fields.into_iter().chain([("items".to_owned(), items)]);
+        let item = Type {
+            name: "io.ex.v1.Item".into(),
+            fields: [field("id", Shape::String)].into_iter().collect(),
+            ..Type::default()
+        };
+        let fields = fields.into_iter().chain([items]);
         let foo = Type { name: "io.ex.v1.Foo".into(), fields: fields.collect(), ..Type::default() };
         let schema = std::sync::Arc::new(Schema::new(vec![foo, item]));
         Self { schema, type_id: TypeId(0), api_version: "ex.io/v1", name: "Foo" }

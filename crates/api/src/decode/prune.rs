@@ -76,7 +76,7 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
         let declared = if let Shape::Object(id) = self.shape { Some(context.schema.get(*id)) } else { None };
         let (length, mut object) = (context.path.len(), Map::new());
         while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
-            let shape = match declared.map(|of| of.fields.get(&*key).or(of.additional.as_deref())) {
+            let shape = match declared.map(|of| of.fields.get(&key).or(of.additional.as_deref())) {
                 None => &Shape::Any,
                 Some(Some(field)) => &field.shape,
                 Some(None) => {

@@ -90,6 +90,10 @@ const ZERO_TIME: DateTime = date(1, 1, 1).at(0, 0, 0, 0);
 /// `metav1.Time`: cut to seconds, in UTC.
 pub(super) fn time(text: &str) -> Result<Value, String> {
     let time = read_time(text, RFC3339, Fraction::Any)?;
+    // A valid time of this length has neither a fraction nor an offset, so it is canonical.
+    if time.is_some() && text.len() == "2006-01-02T15:04:05Z".len() {
+        return Ok(text.into());
+    }
     Ok(time.map_or(Value::Null, |time| Value::String(format!("{}Z", without_fraction(time)))))
 }
 
@@ -143,7 +147,8 @@ fn utc(text: &str) -> Option<DateTime> {
     };
     // Go takes any number of digits; of a second nothing below a microsecond is ever written.
     let local = local.get(..MICRO_LENGTH).unwrap_or(local);
-    let time = local.parse::<DateTime>().ok()?.checked_sub(offset).ok()?;
+    let time = local.parse::<DateTime>().ok()?;
+    let time = if offset.is_zero() { time } else { time.checked_sub(offset).ok()? };
     (time.year() >= 0).then_some(time)
 }
 

@@ -7,6 +7,10 @@ fn decode(kind: &str, body: &str, strictness: Strictness) -> Result<Decoded, Dec
     let schema = Schema::builtin();
     let id = schema.find(&format!("io.k8s.api.{kind}")).expect("the type is in the table");
     let decoded = decode_json(&schema, id, body.as_bytes(), strictness);
+    if let Ok(value) = serde_json::from_str::<Value>(body) {
+        let copied = decode_value(&schema, id, &value, Strictness::Strict).ok().map(|decoded| decoded.value);
+        assert_eq!(decode_owned(&schema, id, value), copied);
+    }
     if let (Ok(decoded), Ok(value)) = (&decoded, serde_json::from_str::<Value>(body)) {
         let of_value =
             decode_value(&schema, id, &value, Strictness::Ignore).expect("the value decodes as the bytes do");

@@ -15,7 +15,7 @@ use crate::schema::{Field, Schema, Shape, TypeId};
 /// How many unknown and duplicate fields are reported, as in Kubernetes.
 const PROBLEMS_MAX: usize = 100;
 /// Items of all lists of a body. Three bytes of JSON make an item, which takes up to a kilobyte once it is decoded.
-const ITEMS_MAX: usize = 100_000;
+pub(super) const ITEMS_MAX: usize = 100_000;
 
 /// The state of reading a body.
 pub(super) struct Context<'s> {
@@ -25,11 +25,13 @@ pub(super) struct Context<'s> {
     pub(super) path: String,
     /// The names of the fields on the way, without indexes and map keys, as Go's errors have them.
     fields: Vec<&'s str>,
+    /// The fields that the open objects have had so far, those of the innermost last.
+    seen: Vec<&'s Field>,
     /// The struct that the last of `fields` belongs to.
     parent: Option<TypeId>,
     problems: Vec<String>,
     /// How many items of lists were read.
-    items: usize,
+    pub(super) items: usize,
     /// Why reading stopped, where it was not the syntax.
     failure: Option<String>,
 }
@@ -39,8 +41,9 @@ impl<'s> Context<'s> {
         Self {
             schema,
             reports: strictness != Strictness::Ignore,
-            path: String::new(),
-            fields: Vec::new(),
+            path: String::with_capacity(128),
+            fields: Vec::with_capacity(8),
+            seen: Vec::with_capacity(32),
             parent: None,
             problems: Vec::new(),
             items: 0,
@@ -84,7 +87,11 @@ impl<'s> Context<'s> {
     pub(super) fn enter_item(&mut self, index: usize) {
         if self.reports {
             self.path.push('[');
-            self.path.push_str(&index.to_string());
+            if index < 10 {
+                self.path.push(char::from(b'0' + index as u8));
+            } else {
+                self.path.push_str(&index.to_string());
+            }
             self.path.push(']');
         }
     }
@@ -333,7 +340,7 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
     let fields = &schema.get(id).fields;
     let length = context.path.len();
     let parent = context.parent;
-    let mut seen: Vec<&Field> = Vec::with_capacity(8);
+    let outer = context.seen.len();
     let mut object = Map::new();
     while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
         let Some(field) = fields.get(key.as_ref()) else {
@@ -341,10 +348,10 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
             map.next_value::<IgnoredAny>()?;
             continue;
         };
-        if seen.iter().any(|other| std::ptr::eq(*other, field)) {
+        if context.seen[outer..].iter().any(|other| std::ptr::eq(*other, field)) {
             context.report("duplicate", &key);
         } else {
-            seen.push(field);
+            context.seen.push(field);
         }
         context.enter(&field.name);
         context.fields.push(&field.name);
@@ -352,12 +359,13 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
         let value = map.next_value_seed(Seed::new(&mut *context, &field.shape))?;
         context.fields.pop();
         context.path.truncate(length);
-        if value.is_null() || field.off || (is_omitted(field, &value) && !stays_empty(schema, id, field)) {
+        if is_dropped(schema, id, field, &value) {
             object.remove(&field.name);
         } else {
             object.insert(field.name.clone(), value);
         }
     }
+    context.seen.truncate(outer);
     context.parent = parent;
     fill(schema, id, &mut object);
     Ok(Value::Object(object))
@@ -377,6 +385,11 @@ fn read_map<'de, A: MapAccess<'de>>(context: &mut Context<'_>, item: &Shape, mut
         object.insert(key.into_owned(), value);
     }
     Ok(Value::Object(object))
+}
+
+/// Whether an object loses a field that has this decoded value.
+pub(super) fn is_dropped(schema: &Schema, id: TypeId, field: &Field, value: &Value) -> bool {
+    value.is_null() || field.off || (is_omitted(field, value) && !stays_empty(schema, id, field))
 }
 
 /// Whether Go's `omitempty` leaves a value out. Pointers are left out only when nothing was given; structs never are, but for
@@ -402,11 +415,12 @@ fn stays_empty(schema: &Schema, id: TypeId, field: &Field) -> bool {
 }
 
 /// Adds the absent fields that Go always writes.
-fn fill(schema: &Schema, id: TypeId, object: &mut Map<String, Value>) {
+pub(super) fn fill(schema: &Schema, id: TypeId, object: &mut Map<String, Value>) {
     let fields = &schema.get(id).fields;
     for name in schema.written_when_absent(id) {
-        if !object.contains_key(name) {
-            let field = &fields[name];
+        // Equality compares lengths first, which is faster than an ordered search among the few fields of a struct.
+        if object.keys().all(|key| key != name) {
+            let field = &fields[name.as_str()];
             let nil = field.pointer || matches!(field.shape, Shape::Bytes);
             object.insert(name.clone(), if nil { Value::Null } else { zero(schema, &field.shape) });
         }
@@ -414,7 +428,7 @@ fn fill(schema: &Schema, id: TypeId, object: &mut Map<String, Value>) {
 }
 
 /// Go's zero value of a shape, as it writes it.
-fn zero(schema: &Schema, shape: &Shape) -> Value {
+pub(super) fn zero(schema: &Schema, shape: &Shape) -> Value {
     match shape {
         Shape::String | Shape::Bytes => Value::String(String::new()),
         Shape::Integer { .. } | Shape::Number | Shape::IntOrString => Value::from(0),

@@ -5,17 +5,23 @@
 use serde::de::Error as _;
 use serde_json::{Error, Map, Value};
 
-use super::Fields;
+use super::{Fields, Parts};
 
 /// A position in a JSON text.
 pub(super) struct Reader<'a> {
     text: &'a [u8],
     at: usize,
+    parts: Parts<'a>,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(text: &'a [u8]) -> Self {
-        Self { text, at: 0 }
+        Self::with(text, Parts::default())
+    }
+
+    /// A reader that jumps over the known parts of the text.
+    pub(super) fn with(text: &'a [u8], parts: Parts<'a>) -> Self {
+        Self { text, at: 0, parts }
     }
 
     /// Reads a value as far as it is asked for; `None` when nothing of it is.
@@ -67,6 +73,36 @@ impl<'a> Reader<'a> {
             self.at += 1;
         }
         deepest
+    }
+
+    /// Calls `each` with the name, without its quotes, and the text of each field of an object.
+    pub(super) fn each_field(&mut self, mut each: impl FnMut(&'a [u8], &'a [u8])) -> Result<(), Error> {
+        self.skip_byte(b'{')?;
+        let mut ended = self.peek()? == b'}';
+        while !ended {
+            let [b'"', name @ .., b'"'] = self.raw()? else { return Err(Error::custom("a field has no name")) };
+            self.skip_byte(b':')?;
+            each(name, self.raw()?);
+            ended = self.is_last(b'}')?;
+        }
+        Ok(())
+    }
+
+    /// The text of each item of a list.
+    pub(super) fn items(&mut self) -> Result<Vec<&'a [u8]>, Error> {
+        self.skip_byte(b'[')?;
+        let (mut items, mut ended) = (Vec::new(), self.peek()? == b']');
+        while !ended {
+            items.push(self.raw()?);
+            ended = self.is_last(b']')?;
+        }
+        Ok(items)
+    }
+
+    fn skip_byte(&mut self, expected: u8) -> Result<(), Error> {
+        let found = self.peek()?;
+        self.at += 1;
+        if found == expected { Ok(()) } else { Err(Error::custom("an unexpected character")) }
     }
 
     fn object(&mut self, fields: Fields) -> Result<Value, Error> {
@@ -141,42 +177,47 @@ impl<'a> Reader<'a> {
     }
 
     fn skip_brackets(&mut self) -> Result<(), Error> {
-        let mut depth = 0_usize;
-        while let Some(byte) = self.text.get(self.at) {
-            match byte {
-                b'"' => {
-                    self.skip_text()?;
-                    continue;
-                }
-                b'{' | b'[' => depth += 1,
-                b'}' | b']' => depth -= 1,
-                _ => {}
-            }
-            self.at += 1;
-            if depth == 0 {
-                return Ok(());
-            }
-        }
-        Err(early())
+        let rest = &self.text[self.at..];
+        self.at += self.parts.length_at(rest).or_else(|| brackets_end(rest)).ok_or_else(early)?;
+        Ok(())
     }
 
     /// Skips a text from its quote to behind its quote.
     fn skip_text(&mut self) -> Result<(), Error> {
-        self.at += 1;
-        loop {
-            match quote_or_backslash(self.text, self.at) {
-                Some((at, b'"')) => {
-                    self.at = at + 1;
-                    return Ok(());
-                }
-                Some((at, _)) => self.at = at + 2,
-                None => return Err(early()),
-            }
+        self.at = text_end(self.text, self.at + 1).ok_or_else(early)?;
+        Ok(())
+    }
+}
+
+/// The end of the object or list that a text starts with.
+fn brackets_end(text: &[u8]) -> Option<usize> {
+    let (mut at, mut depth) = (0_usize, 0_usize);
+    loop {
+        let byte = *text.get(at)?;
+        at += 1;
+        match byte {
+            b'"' => at = text_end(text, at)?,
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' if depth == 1 => return Some(at),
+            b'}' | b']' => depth -= 1,
+            _ => {}
+        }
+    }
+}
+
+/// The position behind the closing quote, from a position behind the opening one.
+#[inline]
+fn text_end(text: &[u8], mut at: usize) -> Option<usize> {
+    loop {
+        match quote_or_backslash(text, at)? {
+            (found, b'"') => return Some(found + 1),
+            (found, _) => at = found + 2,
         }
     }
 }
 
 /// The first quote or backslash at or behind a position: eight bytes at a time, as most of a stored object is text to skip.
+#[inline]
 fn quote_or_backslash(text: &[u8], mut at: usize) -> Option<(usize, u8)> {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     const HIGHS: u64 = u64::from_ne_bytes([0x80; 8]);

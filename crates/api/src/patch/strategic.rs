@@ -6,7 +6,9 @@
 
 mod order;
 
+use std::borrow::Cow;
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
@@ -27,7 +29,7 @@ pub fn strategic_merge(schema: &Schema, type_id: TypeId, original: &Value, patch
     let Value::Object(patch) = patch else { return Err(unexpected(patch, "map[string]interface {}")) };
     let original = original.as_object().cloned().unwrap_or_default();
     let merger = Merger { schema, work: Cell::new(WORK_MAX) };
-    merger.merge_map(original, patch.clone(), &Shape::Object(type_id)).map(Value::Object)
+    merger.merge_map(original, patch, &Shape::Object(type_id)).map(Value::Object)
 }
 
 /// How one field merges.
@@ -69,31 +71,36 @@ impl<'a> Merger<'a> {
     fn merge_map(
         &self,
         mut original: Map<String, Value>,
-        mut patch: Map<String, Value>,
+        patch: &Map<String, Value>,
         shape: &'a Shape,
     ) -> Result<Map<String, Value>, PatchError> {
         if let Some(directive) = patch.get(PATCH) {
             return match directive.as_str() {
                 Some("replace") => {
+                    let mut patch = patch.clone();
                     patch.remove(PATCH);
-                    Ok(cleaned_map(patch))
+                    clean_map(&mut patch);
+                    Ok(patch)
                 }
                 Some("delete") => Ok(Map::new()),
-                _ => Err(unknown_directive(directive, &patch)),
+                _ => Err(unknown_directive(directive, patch)),
             };
         }
         if let Some(Value::Array(retained)) = patch.get(RETAIN_KEYS) {
             self.charge(&[retained], original.len() + patch.len())?;
         }
-        retain_keys(&mut original, &mut patch)?;
-        self.set_element_orders(&mut original, &mut patch, shape)?;
+        retain_keys(&mut original, patch)?;
+        let done = self.set_element_orders(&mut original, patch, shape)?;
         for (key, value) in patch {
+            if key == RETAIN_KEYS || done.contains(key.as_str()) {
+                continue;
+            }
             if key.starts_with(DELETE_FROM_PRIMITIVE_LIST) {
                 let list = key.split_once('/').and_then(|(_, name)| original.get(name));
-                if let (Some(Value::Array(list)), Value::Array(gone)) = (list, &value) {
+                if let (Some(Value::Array(list)), Value::Array(gone)) = (list, value) {
                     self.charge(&[list, gone], 0)?;
                 }
-                delete_from_list(&mut original, &key, &value)?;
+                delete_from_list(&mut original, key, value)?;
             } else {
                 self.merge_field(&mut original, key, value, shape)?;
             }
@@ -105,25 +112,29 @@ impl<'a> Merger<'a> {
     fn merge_field(
         &self,
         original: &mut Map<String, Value>,
-        key: String,
-        patch: Value,
+        key: &str,
+        patch: &Value,
         shape: &'a Shape,
     ) -> Result<(), PatchError> {
-        let merged = match (original.remove(&key), patch) {
+        let merged = match (original.remove(key), patch) {
             (_, Value::Null) => None,
             (Some(Value::Object(old)), Value::Object(new)) => {
-                let field = self.lookup(shape, &key);
-                Some(Value::Object(if field.strategy.replace { new } else { self.merge_map(old, new, field.shape)? }))
+                let field = self.lookup(shape, key);
+                Some(Value::Object(if field.strategy.replace {
+                    new.clone()
+                } else {
+                    self.merge_map(old, new, field.shape)?
+                }))
             }
             (Some(Value::Array(old)), Value::Array(new)) => {
-                let field = self.lookup(shape, &key);
-                let list = if field.strategy.merge { self.merge_list(old, new, &field, &key)? } else { new };
+                let field = self.lookup(shape, key);
+                let list = if field.strategy.merge { self.merge_list(old, new, &field, key)? } else { new.clone() };
                 Some(Value::Array(list))
             }
-            (_, new) => cleaned(new),
+            (_, new) => cleaned(new.clone()),
         };
         if let Some(merged) = merged {
-            original.insert(key, merged);
+            original.insert(key.to_owned(), merged);
         }
         Ok(())
     }
@@ -132,20 +143,20 @@ impl<'a> Merger<'a> {
     fn merge_list(
         &self,
         original: Vec<Value>,
-        patch: Vec<Value>,
+        patch: &[Value],
         field: &Lookup<'a>,
         name: &str,
     ) -> Result<Vec<Value>, PatchError> {
-        self.charge(&[&original, &patch], 0)?;
-        let Some(maps) = order::hold_maps(&original, &patch)? else { return Ok(original) };
+        self.charge(&[&original, patch], 0)?;
+        let Some(maps) = order::hold_maps(&original, patch)? else { return Ok(original) };
         if !maps {
             let mut merged: Vec<Value> = Vec::with_capacity(original.len() + patch.len());
-            for value in original.iter().chain(&patch) {
+            for value in original.iter().chain(patch) {
                 if !merged.contains(value) {
                     merged.push(value.clone());
                 }
             }
-            return order::arrange(merged, &patch, &original, "");
+            return order::arrange(merged, patch, &original, "");
         }
         if field.key.is_empty() {
             return Err(PatchError::NoKeyDeclared { field: name.to_owned() });
@@ -153,13 +164,13 @@ impl<'a> Merger<'a> {
         let (original, patch) = special_items(original, patch, field.key)?;
         let item = if let Shape::List(item) = field.shape { item } else { &Shape::Any };
         let mut merged = original.clone();
-        for item_patch in &patch {
+        for item_patch in patch.iter() {
             let wanted = key_of(item_patch, field.key)?;
             let found = merged.iter().position(|old| old.get(field.key) == Some(wanted));
             match found {
                 Some(index) => {
                     let old = std::mem::take(&mut merged[index]);
-                    let (Value::Object(old), Value::Object(new)) = (old, item_patch.clone()) else {
+                    let (Value::Object(old), Value::Object(new)) = (old, item_patch) else {
                         unreachable!("both lists hold maps only")
                     };
                     merged[index] = Value::Object(self.merge_map(old, new, item)?);
@@ -170,20 +181,20 @@ impl<'a> Merger<'a> {
         order::arrange(merged, &patch, &original, field.key)
     }
 
-    /// Carries out every `$setElementOrder/<field>`, together with the list of that field.
-    fn set_element_orders(
+    /// Carries out every `$setElementOrder/<field>`, together with the list of that field. Returns the keys of the patch that it used.
+    fn set_element_orders<'p>(
         &self,
         original: &mut Map<String, Value>,
-        patch: &mut Map<String, Value>,
+        patch: &'p Map<String, Value>,
         shape: &'a Shape,
-    ) -> Result<(), PatchError> {
-        let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
-        for directive in directives {
-            let wanted = list_of(patch.remove(&directive))?.unwrap_or_default();
+    ) -> Result<BTreeSet<&'p str>, PatchError> {
+        let mut done = BTreeSet::new();
+        for (directive, list) in patch.iter().filter(|(key, _)| key.starts_with(SET_ELEMENT_ORDER)) {
+            let wanted = list_of(done.insert(directive.as_str()).then(|| list.clone()))?.unwrap_or_default();
             let name = directive.split_once('/').map(|(_, name)| name).ok_or(PatchError::SetElementOrder)?;
             let field = self.lookup(shape, name);
             let old = list_of(original.get(name).cloned())?;
-            let new = list_of(patch.get(name).cloned())?;
+            let new = list_of(patch.get(name).filter(|_| name != RETAIN_KEYS && !done.contains(name)).cloned())?;
             self.charge(&[&wanted, old.as_deref().unwrap_or_default(), new.as_deref().unwrap_or_default()], 0)?;
             if let Some(new) = &new {
                 order::check(new, &wanted, field.key)?;
@@ -193,42 +204,45 @@ impl<'a> Merger<'a> {
                 (None, None) => continue,
                 (Some(old), None) => old,
                 (None, Some(new)) => new.into_iter().filter_map(cleaned).collect(),
-                (Some(old), Some(new)) if field.strategy.merge => self.merge_list(old, new, &field, name)?,
+                (Some(old), Some(new)) if field.strategy.merge => self.merge_list(old, &new, &field, name)?,
                 (Some(_), Some(new)) => new,
             };
-            patch.remove(name);
+            done.insert(name);
             original.insert(name.to_owned(), Value::Array(order::arrange(merged, &wanted, &before, field.key)?));
         }
-        Ok(())
+        Ok(done)
     }
 }
 
 /// Takes the items with a `$patch` directive out of a list's patch: `delete` drops the matching items, `replace` drops everything.
-fn special_items(
+fn special_items<'p>(
     mut original: Vec<Value>,
-    patch: Vec<Value>,
+    patch: &'p [Value],
     key: &str,
-) -> Result<(Vec<Value>, Vec<Value>), PatchError> {
+) -> Result<(Vec<Value>, Cow<'p, [Value]>), PatchError> {
+    if patch.iter().all(|item| item.get(PATCH).is_none()) {
+        return Ok((original, Cow::Borrowed(patch)));
+    }
     let mut plain = Vec::with_capacity(patch.len());
     let mut replace = false;
     for item in patch {
         let Some(directive) = item.get(PATCH) else {
-            plain.push(item);
+            plain.push(item.clone());
             continue;
         };
         match directive.as_str() {
             Some("delete") => {
-                let gone = key_of(&item, key)?;
+                let gone = key_of(item, key)?;
                 original.retain(|old| old.get(key) != Some(gone));
             }
             Some("replace") => replace = true,
             Some("merge") => return Err(PatchError::MergeDirective),
             _ => {
-                return Err(PatchError::UnknownDirective { directive: go_print(directive), item: go_print(&item) });
+                return Err(PatchError::UnknownDirective { directive: go_print(directive), item: go_print(item) });
             }
         }
     }
-    Ok(if replace { (plain, Vec::new()) } else { (original, plain) })
+    Ok(if replace { (plain, Cow::Owned(Vec::new())) } else { (original, Cow::Owned(plain)) })
 }
 
 fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> PatchError {
@@ -242,15 +256,16 @@ fn key_of<'v>(item: &'v Value, key: &str) -> Result<&'v Value, PatchError> {
 }
 
 /// `$retainKeys`: deletes the keys that it does not name; a patch that sets something else contradicts itself.
-fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Result<(), PatchError> {
-    let retained = match patch.remove(RETAIN_KEYS) {
+fn retain_keys(original: &mut Map<String, Value>, patch: &Map<String, Value>) -> Result<(), PatchError> {
+    let retained = match patch.get(RETAIN_KEYS) {
         None => return Ok(()),
         Some(Value::Array(retained)) => retained,
         Some(_) => return Err(PatchError::RetainKeys),
     };
     let retains = |key: &str| retained.iter().any(|name| name.as_str() == Some(key));
-    for (key, value) in patch.iter() {
-        let directive = key.starts_with(DELETE_FROM_PRIMITIVE_LIST) || key.starts_with(SET_ELEMENT_ORDER);
+    for (key, value) in patch {
+        let directive =
+            key == RETAIN_KEYS || key.starts_with(DELETE_FROM_PRIMITIVE_LIST) || key.starts_with(SET_ELEMENT_ORDER);
         if !value.is_null() && !directive && !retains(key) {
             return Err(PatchError::RetainKeys);
         }
@@ -278,21 +293,23 @@ fn list_of(value: Option<Value>) -> Result<Option<Vec<Value>>, PatchError> {
 }
 
 /// A value of the patch that meets nothing to merge with: without nulls, and without any part that carries a directive.
-fn cleaned(value: Value) -> Option<Value> {
-    match value {
-        Value::Object(map) if map.contains_key(PATCH) => None,
-        Value::Object(map) => Some(Value::Object(cleaned_map(map))),
-        Value::Array(items) => Some(Value::Array(items.into_iter().filter_map(cleaned).collect())),
-        scalar => Some(scalar),
-    }
+fn cleaned(mut value: Value) -> Option<Value> {
+    clean(&mut value).then_some(value)
 }
 
-fn cleaned_map(map: Map<String, Value>) -> Map<String, Value> {
-    map.into_iter()
-        .filter(|(key, value)| {
-            let directive = [RETAIN_KEYS, SET_ELEMENT_ORDER, DELETE_FROM_PRIMITIVE_LIST];
-            !value.is_null() && !directive.iter().any(|prefix| key.starts_with(prefix))
-        })
-        .filter_map(|(key, value)| Some((key, cleaned(value)?)))
-        .collect()
+/// Cleans a value in place, and returns whether it stays.
+fn clean(value: &mut Value) -> bool {
+    match value {
+        Value::Object(map) if map.keys().any(|key| key == PATCH) => return false,
+        Value::Object(map) => clean_map(map),
+        Value::Array(items) => items.retain_mut(clean),
+        _ => {}
+    }
+    true
+}
+
+fn clean_map(map: &mut Map<String, Value>) {
+    let directives = [RETAIN_KEYS, SET_ELEMENT_ORDER, DELETE_FROM_PRIMITIVE_LIST];
+    let is_directive = |key: &str| key.starts_with('$') && directives.iter().any(|prefix| key.starts_with(prefix));
+    map.retain(|key, value| !value.is_null() && !is_directive(key) && clean(value));
 }

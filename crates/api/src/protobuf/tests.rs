@@ -278,14 +278,11 @@ fn bytes_that_are_no_message_are_refused() {
 
 #[test]
 fn nesting_is_bounded() {
+    let mut field = crate::schema::Field::new("a", Shape::Object(TypeId(0)));
+    field.proto_number = 1;
     let schema = Schema::new(vec![crate::schema::Type {
         name: "Loop".into(),
-        fields: [("a".to_owned(), {
-            let mut field = crate::schema::Field::new("a", Shape::Object(TypeId(0)));
-            field.proto_number = 1;
-            field
-        })]
-        .into(),
+        fields: [field].into_iter().collect(),
         atomic: false,
         additional: None,
     }]);

@@ -41,12 +41,12 @@ impl Builder {
         self.types.push(Type::default());
         let mut made = Type { atomic: node["x-kubernetes-map-type"] == "atomic", ..Type::default() };
         for (name, property) in node["properties"].as_object().into_iter().flatten() {
-            made.fields.insert(name.clone(), self.field(name, property));
+            made.fields.insert(self.field(name, property));
         }
         if is_resource {
             let metadata = self.metadata.clone();
             for (name, shape) in [("apiVersion", Shape::String), ("kind", Shape::String), ("metadata", metadata)] {
-                made.fields.insert(name.to_owned(), optional(name, shape));
+                made.fields.insert(optional(name, shape));
             }
         }
         made.additional = match &node["additionalProperties"] {

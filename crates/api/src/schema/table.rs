@@ -40,7 +40,7 @@ pub(super) fn parse_type(lines: &str, schema: &Schema) -> Type {
     let head = lines.lines().next().unwrap_or_default();
     let (name, flag) = head.split_once('\t').unwrap_or((head, ""));
     let fields = rows(lines).filter(|[name, ..]| !matches!(*name, "+" | "="));
-    let fields = fields.map(|[name, cells @ ..]| (name.to_owned(), field(name, cells, schema))).collect();
+    let fields = fields.map(|[name, cells @ ..]| field(name, cells, schema)).collect();
     Type { name: full_name(name), fields, atomic: flag == "a", ..Type::default() }
 }
 

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::rule::PolicyRule;
 use super::{Attributes, ResourceAttributes};
+use crate::validation::field::same;
 
 /// The namespace of nodes' leases.
 const LEASES: &str = "kube-node-lease";
@@ -103,6 +104,23 @@ pub(crate) fn check_created_node(user: &UserInfo, name: &str) -> Result<(), Stat
         }
         _ => Ok(()),
     }
+}
+
+/// A node changes neither the labels of its pod, by which Services select it, nor the claims that the pod uses.
+pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Result<(), Status> {
+    let Some(node) = name_of(user) else { return Ok(()) };
+    let kept = [
+        ("metadata", "labels", "labels through pod status"),
+        // The misspelling is Kubernetes'.
+        ("status", "resourceClaimStatuses", "resource claim statues"),
+    ];
+    for (part, field, what) in kept {
+        if !same(&new[part][field], &old[part][field]) {
+            let name = old["metadata"]["name"].as_str().unwrap_or_default();
+            return Err(Status::forbidden(&PODS, name, format!("node {node:?} cannot update {what}")));
+        }
+    }
+    Ok(())
 }
 
 fn own_node(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {

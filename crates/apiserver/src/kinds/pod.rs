@@ -14,6 +14,7 @@ use coracle_base::Now;
 use serde_json::{Value, json};
 
 use super::value::{entries, items, object_mut, restore, set, text};
+use crate::authorize::node::check_pod_status;
 use crate::rules::{Generation, Row, Rules, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
@@ -24,6 +25,7 @@ pub(crate) use admission::{add_topology, lacks_default_account};
 #[cfg(test)]
 pub(crate) use defaults::default_spec;
 pub(crate) use defaults::{default_template, round_list};
+pub(crate) use update::status_check_reads_spec;
 
 #[derive(Debug)]
 struct PodStrategy;
@@ -72,7 +74,7 @@ impl Strategy for PodStrategy {
 
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         match_labels::resolve(object);
-        self.default(object);
+        defaults::default_admitted(&mut object["spec"]);
         set(object, "status", json!({"phase": "Pending", "qosClass": qos::class_of(&object["spec"])}));
         if !items(&object["spec"], "schedulingGates").is_empty() {
             let gated = json!([{"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
@@ -86,6 +88,7 @@ impl Strategy for PodStrategy {
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         match context.subresource {
             "status" => {
+                check_pod_status(&context.request.user, object, old)?;
                 restore(object, old, "spec");
                 for field in ["ownerReferences", "deletionTimestamp"] {
                     restore(&mut object["metadata"], &old["metadata"], field);

@@ -4,14 +4,28 @@
 
 use serde_json::{Map, Value};
 
+/// Up to this many fields, a scan for an equal name beats the ordered search, because most names differ in length.
+const SCANNED_FIELDS: usize = 16;
+
+/// The same as `value[field]`, and faster on small objects.
+pub(crate) fn member<'a>(value: &'a Value, field: &str) -> &'a Value {
+    static NULL: Value = Value::Null;
+    match value {
+        Value::Object(map) if map.len() <= SCANNED_FIELDS => {
+            map.iter().find(|(name, _)| name.as_str() == field).map_or(&NULL, |(_, found)| found)
+        }
+        _ => &value[field],
+    }
+}
+
 /// The text of a field, empty where it is absent.
 pub(crate) fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or_default()
+    member(value, field).as_str().unwrap_or_default()
 }
 
 /// The items of a list field.
 pub(crate) fn items<'a>(value: &'a Value, field: &str) -> &'a [Value] {
-    value[field].as_array().map_or(&[], Vec::as_slice)
+    member(value, field).as_array().map_or(&[], Vec::as_slice)
 }
 
 /// The items of a list field, to change them.
@@ -21,7 +35,7 @@ pub(crate) fn items_mut<'a>(value: &'a mut Value, field: &str) -> &'a mut [Value
 
 /// The entries of a map field.
 pub(crate) fn entries<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = (&'a String, &'a Value)> {
-    value[field].as_object().into_iter().flatten()
+    member(value, field).as_object().into_iter().flatten()
 }
 
 /// An object field, made empty where it is absent or null. A value that is not an object stays unchanged.
@@ -40,21 +54,20 @@ pub(crate) fn present_mut<'a>(value: &'a mut Value, field: &str) -> Option<&'a m
 
 /// Sets a field that is absent or null.
 pub(crate) fn default(value: &mut Value, field: &str, to: impl Into<Value>) {
-    if let Some(map) = value.as_object_mut() {
-        let slot = map.entry(field).or_insert(Value::Null);
-        if slot.is_null() {
-            *slot = to.into();
-        }
-    }
+    default_if(value, field, to, Value::is_null);
 }
 
 /// Sets a field that is absent, null, an empty text or zero.
 pub(crate) fn default_zero(value: &mut Value, field: &str, to: impl Into<Value>) {
-    if let Some(map) = value.as_object_mut() {
-        let slot = map.entry(field).or_insert(Value::Null);
-        if slot.is_null() || slot.as_str() == Some("") || slot.as_i64() == Some(0) {
-            *slot = to.into();
-        }
+    default_if(value, field, to, |old| old.is_null() || old.as_str() == Some("") || old.as_i64() == Some(0));
+}
+
+fn default_if(value: &mut Value, field: &str, to: impl Into<Value>, is_unset: fn(&Value) -> bool) {
+    // Most writes have their defaults already, and `entry` would allocate the name for each.
+    if let Some(map) = value.as_object_mut()
+        && map.get(field).is_none_or(is_unset)
+    {
+        map.insert(field.to_owned(), to.into());
     }
 }
 

@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use super::FieldDefault;
-use crate::kinds::value::{default, default_zero, items_mut, present_mut};
+use crate::kinds::value::{default, default_zero, items_mut, member, present_mut};
 
 /// The value at a path without lists; null where it is absent.
 pub(super) fn value<'a>(object: &'a Value, path: &str) -> &'a Value {
-    path.split('.').fold(object, |value, name| &value[name])
+    path.split('.').fold(object, member)
 }
 
 /// Applies a default at `path`, which is the rest of the default's own path.

@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use coracle_api::resources::{POD, PODS};
-use coracle_api::{GroupResource, Object, ObjectKey, Response, Status};
+use coracle_api::resources::PODS;
+use coracle_api::{GroupResource, Object, ObjectKey, Outline, Response, Status};
 use coracle_store::{Precondition, Transaction};
 use serde_json::{Value, json};
 
 use crate::context::{Context, Finish, Proposal, Step};
 use crate::kinds::pod::add_topology;
-use crate::kinds::rules_of;
 use crate::request::options::WriteOptions;
 use crate::validation::field::{Causes, FieldPath};
-use crate::verb::create::{check_namespace, put};
+use crate::verb::create::{check_namespace, check_storable, put_body};
 use crate::{admission, decode};
 
 /// How conflicts of a binding name it.
@@ -28,20 +27,30 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     admission::validate(context, &binding, None)?;
     let pod_key = ObjectKey::new(PODS, &context.path.namespace, &name);
     let old = context.view.object(&pod_key).ok_or_else(|| Status::not_found(&PODS, &name))?;
-    let mut pod = old.value(Some(&POD));
-    check_pod(old, &pod, &binding)?;
+    // The binding decodes only the fields that it reads or changes.
+    let text = old.text();
+    let mut pod = if old.is_readable() { old.outline() } else { Outline::of(&text) };
+    let (mut metadata, mut spec) = (pod.child("metadata"), pod.child("spec"));
+    check_pod(old, &spec, &binding)?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     add_topology(context.view, &node, &mut binding);
-    pod["spec"]["nodeName"] = node.into();
-    copy_metadata(&binding, &mut pod);
-    set_scheduled(&mut pod, &context.now.wall.rfc3339());
     let answer = success();
     if options.dry_run {
         return Ok(Step::Respond(answer));
     }
+    spec.set("nodeName", &Value::from(node.as_str()));
+    copy_metadata(&binding, &mut metadata)?;
+    let mut status = pod.value("status");
+    set_scheduled(&mut status, &metadata.value("generation"), &context.now.wall.rfc3339());
+    let (metadata, spec) = (metadata.into_text(), spec.into_text());
+    pod.set_text("metadata", metadata);
+    pod.set_text("spec", spec);
+    pod.set("status", &status);
+    let mut attributes = old.attributes().clone();
+    attributes.insert("spec.nodeName".into(), node);
     let key = old.key().clone();
     let preconditions = vec![Precondition::At(key.clone(), old.revision())];
-    let transaction = Transaction { preconditions, ..put(rules_of(&PODS), &key, pod)? };
+    let transaction = Transaction { preconditions, ..put_body(&key, pod.into_text().into(), attributes)? };
     let finish = Finish::Answer(answer);
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })))
 }
@@ -76,7 +85,7 @@ fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
     }
 }
 
-fn check_pod(pod: &Arc<Object>, value: &Value, binding: &Value) -> Result<(), Status> {
+fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(), Status> {
     let name = &*pod.key().name;
     let conflict = |why: String| Err(Status::conflict(&BINDINGS, name, why));
     let stated = |field: &str| binding["metadata"][field].as_str().filter(|text| !text.is_empty());
@@ -93,37 +102,42 @@ fn check_pod(pod: &Arc<Object>, value: &Value, binding: &Value) -> Result<(), St
     if pod.metadata().deletion_timestamp.is_some() {
         return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
     }
-    if let Some(node) = value["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
+    if let Some(node) = spec.value("nodeName").as_str().filter(|node| !node.is_empty()) {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
-    if value["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
+    if spec.value("schedulingGates").as_array().is_some_and(|gates| !gates.is_empty()) {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     Ok(())
 }
 
 /// The pod gets the annotations and labels of its binding.
-fn copy_metadata(binding: &Value, pod: &mut Value) {
+fn copy_metadata(binding: &Value, metadata: &mut Outline<'_>) -> Result<(), Status> {
     for field in ["annotations", "labels"] {
-        for (key, value) in binding["metadata"][field].as_object().into_iter().flatten() {
-            pod["metadata"][field][key] = value.clone();
+        let Some(added) = binding["metadata"][field].as_object().filter(|added| !added.is_empty()) else { continue };
+        let mut all = metadata.value(field);
+        for (key, value) in added {
+            all[key] = value.clone();
         }
+        check_storable(&all)?;
+        metadata.set(field, &all);
     }
+    Ok(())
 }
 
 /// The condition `PodScheduled` becomes true; the others stay as they are.
-fn set_scheduled(pod: &mut Value, now: &str) {
+fn set_scheduled(status: &mut Value, generation: &Value, now: &str) {
     let condition = json!({
         "type": "PodScheduled",
         "status": "True",
         "lastProbeTime": null,
         "lastTransitionTime": now,
-        "observedGeneration": pod["metadata"]["generation"],
+        "observedGeneration": generation,
     });
-    if !pod["status"]["conditions"].is_array() {
-        pod["status"]["conditions"] = json!([]);
+    if !status["conditions"].is_array() {
+        status["conditions"] = json!([]);
     }
-    let Some(conditions) = pod["status"]["conditions"].as_array_mut() else { return };
+    let Some(conditions) = status["conditions"].as_array_mut() else { return };
     match conditions.iter_mut().find(|condition| condition["type"] == "PodScheduled") {
         Some(found) => *found = condition,
         None => conditions.push(condition),

@@ -7,20 +7,35 @@ use std::fmt::{self, Display};
 use coracle_api::Cause;
 use serde_json::Value;
 
+/// How many bytes of a path need no allocation. Validation builds a path for every field, and prints few of them.
+const INLINE_BYTES: usize = 96;
+
 /// The path of a field, as in `spec.containers[0].ports[1].name`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldPath(String);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldPath(PathText);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum PathText {
+    Inline(usize, [u8; INLINE_BYTES]),
+    Long(Vec<u8>),
+}
+
+impl Default for FieldPath {
+    fn default() -> Self {
+        Self(PathText::Inline(0, [0; INLINE_BYTES]))
+    }
+}
 
 impl FieldPath {
     /// The path of a field of the object itself.
     pub fn new(field: &str) -> Self {
-        Self(field.to_owned())
+        Self::default().with([field])
     }
 
     /// The path of a field below this one.
     #[must_use]
     pub fn child(&self, field: &str) -> Self {
-        if self.0.is_empty() { Self::new(field) } else { Self([&self.0, ".", field].concat()) }
+        if self.is_root() { Self::new(field) } else { self.with([".", field]) }
     }
 
     /// A field of a field: both names at once.
@@ -32,25 +47,46 @@ impl FieldPath {
     /// An item of the list that this path leads to.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
-        Self(format!("{}[{index}]", self.0))
+        "0123456789".get(index..=index).map_or_else(|| self.key(&index.to_string()), |digit| self.key(digit))
     }
 
     /// An entry of the map that this path leads to.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self([&self.0, "[", key, "]"].concat())
+        self.with(["[", key, "]"])
     }
 
     /// Whether this is the root, before any field.
     pub fn is_root(&self) -> bool {
-        self.0.is_empty()
+        self.bytes().is_empty()
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match &self.0 {
+            PathText::Inline(length, bytes) => &bytes[..*length],
+            PathText::Long(bytes) => bytes,
+        }
+    }
+
+    fn with<const N: usize>(&self, parts: [&str; N]) -> Self {
+        let added: usize = parts.into_iter().map(str::len).sum();
+        match self.0 {
+            PathText::Inline(mut length, mut bytes) if length + added <= INLINE_BYTES => {
+                for part in parts {
+                    bytes[length..length + part.len()].copy_from_slice(part.as_bytes());
+                    length += part.len();
+                }
+                Self(PathText::Inline(length, bytes))
+            }
+            _ => Self(PathText::Long([self.bytes(), parts.concat().as_bytes()].concat())),
+        }
     }
 }
 
 impl Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // An error without a field is printed as one about `<nil>`.
-        f.write_str(if self.0.is_empty() { "<nil>" } else { &self.0 })
+        if self.is_root() { f.write_str("<nil>") } else { f.write_str(&String::from_utf8_lossy(self.bytes())) }
     }
 }
 
@@ -110,6 +146,9 @@ impl Causes {
 
     /// One `Invalid value` for each of the texts that a rule gave.
     pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, why: Vec<String>) {
+        if why.is_empty() {
+            return;
+        }
         let value = value.into();
         for text in why {
             self.invalid(path, value.clone(), text);
@@ -244,6 +283,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_path_of_any_length_prints_whole() {
+        for length in 1..2 * INLINE_BYTES {
+            let name = "x".repeat(length);
+            assert_eq!(FieldPath::new(&name).index(length).child("é").to_string(), format!("{name}[{length}].é"));
+        }
+    }
 
     #[test]
     fn each_cause_has_the_text_and_reason_that_kubernetes_gives() {

@@ -166,6 +166,11 @@ fn check_no_new_finalizers(new: &Value, old: &Value, path: &FieldPath, causes: &
     }
 }
 
+/// Whether an entry of `metadata.managedFields` may name this manager.
+pub(crate) fn is_valid_manager(name: &str) -> bool {
+    name.len() <= MANAGER_MAX && !name.chars().any(char::is_control)
+}
+
 fn check_managed_fields(entries: &Value, path: &FieldPath, causes: &mut Causes) {
     for (index, entry) in entries.as_array().into_iter().flatten().enumerate() {
         let path = path.index(index);

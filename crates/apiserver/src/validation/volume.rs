@@ -90,10 +90,11 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
 pub(crate) fn check_source(volume: &Value, sources: &[&str], path: &FieldPath, causes: &mut Causes) {
     let mut first = true;
     for kind in sources {
-        let (source, path) = (&volume[kind], path.child(kind));
+        let source = &volume[kind];
         if source.is_null() {
             continue;
         }
+        let path = path.child(kind);
         if !first {
             causes.forbidden(&path, "may not specify more than 1 volume type");
             continue;
@@ -194,10 +195,12 @@ fn check_projections(source: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut paths = BTreeSet::new();
     for (index, projection) in items(source, "sources").iter().enumerate() {
         let at = path.child("sources").index(index);
+        let mut given = 0;
         for kind in KINDS.into_iter().filter(|kind| !projection[*kind].is_null()) {
+            given += 1;
             check_projection(kind, &projection[kind], path, &at.child(kind), &mut paths, causes);
         }
-        if KINDS.into_iter().filter(|kind| !projection[*kind].is_null()).count() > 1 {
+        if given > 1 {
             causes.forbidden(&at, "may not specify more than 1 volume type per source");
         }
     }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use coracle_api::{DEPTH_MAX, Object, ObjectKey, Reason, Revision, Status, is_deeper_than};
+use bytes::Bytes;
+use coracle_api::{Attributes, DEPTH_MAX, Object, ObjectKey, Reason, Revision, Status, is_deeper_than};
 use coracle_store::{Precondition, Settlement, Transaction, Write};
 use serde_json::{Map, Value};
 
+use crate::bounds::{RESERVED_PREFIX, reads_back};
 use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
 use crate::rules::Rules;
@@ -143,7 +145,7 @@ pub(crate) fn states_version(value: &Value) -> bool {
     value["metadata"]["resourceVersion"].as_str().is_some_and(|version| !matches!(version, "" | "0"))
 }
 
-/// The transaction that puts a value, without preconditions yet. Every stored body passes through here.
+/// The transaction that puts a value, without preconditions yet.
 ///
 /// # Errors
 ///
@@ -151,7 +153,11 @@ pub(crate) fn states_version(value: &Value) -> bool {
 pub(crate) fn put(strategy: &Rules, key: &ObjectKey, mut value: Value) -> Result<Transaction, Status> {
     check_storable(&value)?;
     let attributes = strategy.attributes(&value);
-    let body = Object::body_of(&mut value);
+    put_body(key, Object::body_of(&mut value), attributes)
+}
+
+/// The same for a canonical body whose new parts have passed [`check_storable`]. Every stored body passes through here.
+pub(crate) fn put_body(key: &ObjectKey, body: Bytes, attributes: Attributes) -> Result<Transaction, Status> {
     if body.len() > STORED_BYTES_MAX {
         let message = format!("Request entity too large: limit is {STORED_BYTES_MAX}");
         return Err(Status::failure(413, Some(Reason::RequestEntityTooLarge), message));
@@ -161,13 +167,16 @@ pub(crate) fn put(strategy: &Rules, key: &ObjectKey, mut value: Value) -> Result
 }
 
 /// 400: readers could not follow the value.
-fn check_storable(value: &Value) -> Result<(), Status> {
+pub(crate) fn check_storable(value: &Value) -> Result<(), Status> {
+    if reads_back(value, DEPTH_MAX) {
+        return Ok(());
+    }
     if is_deeper_than(value, DEPTH_MAX) {
         let message =
             format!("the object nests more than {DEPTH_MAX} levels: its fields or its managed fields must be flatter");
         return Err(Status::bad_request(message));
     }
-    crate::bounds::check_keys(value)
+    Err(Status::bad_request(format!("a key must not begin with {RESERVED_PREFIX:?}")))
 }
 
 /// A stored object's value with its kind, `apiVersion` and `resourceVersion`.

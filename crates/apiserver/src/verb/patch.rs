@@ -1,5 +1,7 @@
 //! PATCH: JSON patch, merge patch and strategic merge patch; server-side apply has a module of its own.
 
+mod pod_status;
+
 use std::borrow::Cow;
 
 use coracle_api::decode::{DecodeError, decode_value};
@@ -59,6 +61,9 @@ pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
         return super::apply::apply(context, &options);
     }
     let old = &current(context)?;
+    if let Some(proposal) = pod_status::propose(context, kind, old, &options) {
+        return Ok(Step::Propose(Box::new(proposal)));
+    }
     let mut before = value_of(context, old);
     context.resource.from_stored(&mut before);
     let type_id = context.resource.type_id;

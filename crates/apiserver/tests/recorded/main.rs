@@ -20,6 +20,7 @@ mod pod_security;
 mod pods;
 mod policies;
 mod recording;
+mod short_paths;
 mod signing_requests;
 mod subresources;
 mod tokens;

@@ -29,7 +29,7 @@ fn of_shape(schema: &Schema, shape: &Shape, known: &mut BTreeMap<TypeId, Type>) 
                 known.insert(*id, Type::DYN);
                 let row = schema.get(*id);
                 let fields =
-                    row.fields.iter().map(|(name, field)| (name.as_str(), of_shape(schema, &field.shape, known)));
+                    row.fields.values().map(|field| (field.name.as_str(), of_shape(schema, &field.shape, known)));
                 let object = Type::object(row.short_name(), fields.collect());
                 known.insert(*id, object);
             }

@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::args::{Members, MembersCommand, OneMember, Which};
 use crate::connection::{self, Connection};
-use crate::terminal::{say, table};
+use crate::kubeconfig;
+use crate::terminal::{note, say, table};
 
 const PATH: &str = "/coracle/v1/members";
 /// The number and interval of the checks whether the other member leads.
@@ -26,6 +27,9 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             change("stop", id, &which, &format!("member {id} did not stop"), |member| member["status"].is_null())
                 .await?;
             say(&format!("Member {id} is stopped."));
+            if let Some(hint) = switch_hint(id, &which).await {
+                note(&hint);
+            }
             Ok(())
         }
         Some(MembersCommand::Start(one)) => {
@@ -36,6 +40,25 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// Advice for a user whose kubeconfig names a stopped member: kubectl, unlike this program, tries no other.
+async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
+    let cluster = connection::entry(which).await.ok()?;
+    let contexts = kubeconfig::find(&kubeconfig::path(which.kubeconfig.as_deref()).ok()?).ok()?;
+    let (context, entry) = contexts.into_iter().find(|(_, entry)| entry.ca_certificate == cluster.ca_certificate)?;
+    let members = read(&Connection::to(&cluster).ok()?).await.ok()?;
+    let addresses = members.iter().find(|member| member["id"] == stopped)?["addresses"].as_array()?;
+    let is_listed = addresses.iter().any(|address| address.as_str() == entry.server.strip_prefix("https://"));
+    // The kubeconfig may reach the member by an address that the list lacks, such as loopback.
+    if !is_listed && Connection::to_one(&entry).ok()?.is_alive().await {
+        return None;
+    }
+    let other = members.iter().find(|member| member["id"] != stopped && !member["status"].is_null())?;
+    Some(format!(
+        "kubectl's context {context:?} uses {}, which is down. `coracle kubeconfig --server {}` switches to a member that runs.",
+        entry.server, other["id"]
+    ))
 }
 
 /// A number is an id; any other text is a name.

@@ -1,15 +1,16 @@
-//! The full slices of a Service that were right at the last look. They stay right until they, their pods or the Service change.
+//! The full slices of a Service that were right at the last look. They stay right until they, their pods, a node's zone or the Service change.
 //!
 //! A plan leaves them and their pods out, so it builds endpoints only for the slices that may change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::resources::PODS;
+use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Object, ObjectKey, Revision};
-use coracle_store::View;
+use coracle_store::{Change, View};
 
-use super::SLICE_MAX;
+use super::{SLICE_MAX, zone};
+use crate::cursor::Cursor;
 use crate::object::{list, text, value_of};
 use crate::pod::PodEntry;
 
@@ -20,13 +21,16 @@ type Version = (Revision, Arc<str>);
 #[derive(Debug, Default)]
 pub(super) struct Settled {
     service: Revision,
+    nodes: Cursor,
     slices: BTreeMap<ObjectKey, (Revision, Vec<Version>)>,
 }
 
 impl Settled {
     /// Forgets the slices that a change affects, and takes the pods of the others out of `pods`.
     pub(super) fn subtract(&mut self, view: &View, service: &Object, pods: &mut Vec<PodEntry>) {
-        if std::mem::replace(&mut self.service, service.revision()) != service.revision() {
+        let moved = |change: &Change| change.old.as_deref().and_then(zone) != change.new.as_deref().and_then(zone);
+        let zones_changed = self.nodes.advance(view, &NODES).is_none_or(|changes| changes.iter().any(moved));
+        if std::mem::replace(&mut self.service, service.revision()) != service.revision() || zones_changed {
             self.slices.clear();
         }
         if self.is_empty() {

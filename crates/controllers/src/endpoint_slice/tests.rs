@@ -167,3 +167,17 @@ fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
         assert_eq!(old.reconcile(context, &key), new.reconcile(context, &key), "{line}");
     }
 }
+
+#[test]
+fn a_full_slice_follows_the_zone_of_a_node() {
+    let pods: Vec<String> =
+        (0..SLICE_MAX).map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n} node=n1")).collect();
+    let fixture = format!("node/n1\nservice/web\n{}", pods.join("\n"));
+    let mut h = crate::testing::Harness::new(vec![Box::new(controller())], &fixture);
+    h.advance(Duration::from_secs(1));
+    for name in ["east", "west"] {
+        h.apply(&format!("node/n1 label=topology.kubernetes.io/zone:{name}"));
+        h.advance(Duration::from_secs(1));
+        assert_eq!(h.world.field("slice/web-wsj4b", "endpoints").matches(name).count(), SLICE_MAX);
+    }
+}

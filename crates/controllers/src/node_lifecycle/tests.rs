@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::Harness;
+use crate::testing::{Harness, World};
 
 fn harness(fixture: &str) -> Harness {
     Harness::new(vec![Box::new(NodeLifecycleController::default())], fixture)
@@ -129,4 +129,23 @@ fn the_count_of_ill_nodes_follows_their_changes() {
     }
     h.world.remove("node/b");
     assert_eq!(controller.count_ill(&h.world.view()), 0);
+}
+
+#[test]
+fn a_healthy_node_is_decoded_again_only_after_a_change_or_a_silence() {
+    let (mut world, mut controller) = (World::new("node/a Ready=True"), NodeLifecycleController::default());
+    let key = crate::testing::key_of("node/a");
+    let mut decodes = |world: &World| {
+        let view = world.view();
+        // Only a decoding fills this map.
+        controller.ready.clear();
+        controller.reconcile(Context { view: &view, pods: &crate::PodIndex::of(&view), now: world.now }, &key);
+        !controller.ready.is_empty()
+    };
+    // The first reconcile reports the registration, and the second finds nothing to do.
+    assert_eq!([decodes(&world), decodes(&world), decodes(&world)], [true, true, false]);
+    world.apply_line("node/a label=rack:one");
+    assert_eq!([decodes(&world), decodes(&world)], [true, false]);
+    world.now = world.now.after(Duration::from_hours(1));
+    assert!(decodes(&world));
 }

@@ -46,7 +46,7 @@ pub(super) async fn serve(
     let user = check_path(&process.options, &process.view(), &request)?;
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
-            let text = process.metrics.text(process.view().revision().0);
+            let text = process.metrics.text(&process.view());
             let mut response = coracle_api::Response::text(200, text);
             response.headers =
                 vec![("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8".into())];

@@ -1,9 +1,12 @@
 //! A fake node's runtime in the loop: scripted events wait here until they are due.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api::Object;
 use coracle_base::{DelayQueue, Instant, Now};
+use coracle_node::NodeConfig;
 use coracle_node::fake::{FakeRuntime, Script};
 use coracle_node::runtime::{RuntimeCommand, RuntimeEvent};
 
@@ -32,7 +35,18 @@ impl FakeNode {
         if matches!(command, RuntimeCommand::Stats) && !self.runtime.has_had_load() {
             return;
         }
-        for (after, event) in self.runtime.command(command, now) {
+        let events = self.runtime.command(command, now);
+        self.schedule(events, now);
+    }
+
+    /// Takes over the containers of a pod that ran under an earlier leader or process.
+    pub(crate) fn resume(&mut self, pod: &Arc<Object>, config: &NodeConfig, now: Now) {
+        let events = self.runtime.resume(pod, config, now);
+        self.schedule(events, now);
+    }
+
+    fn schedule(&mut self, events: Vec<(Duration, RuntimeEvent)>, now: Now) {
+        for (after, event) in events {
             self.due.set(self.next, now.mono + after);
             self.events.insert(self.next, event);
             self.next += 1;
@@ -51,6 +65,8 @@ impl FakeNode {
             due.extend(self.events.remove(&number));
         }
         due.retain(|event| self.runtime.is_current(event));
+        // An agent would drop the overdue exit of a resumed container that it does not know yet.
+        due.sort_by_key(|event| !matches!(event, RuntimeEvent::Existing(_)));
         due
     }
 

@@ -150,7 +150,8 @@ impl Network {
 
     /// Sends a whole state, and begins again where a connection broke; false when it did not get there.
     pub(super) async fn send_state(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
-        let state = StateId::of(snapshot.mark, &snapshot.state);
+        let (mark, bytes) = (snapshot.mark, snapshot.state.clone());
+        let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else { return false };
         for attempt in 1..=TRIES {
             match self.try_state(to, &state, &snapshot).await {
                 Ok(()) => return true,
@@ -423,7 +424,9 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let state = tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
             let snapshot = SentSnapshot { from, message, mark, state };
-            process.brain.send(Message::Snapshot(Box::new(snapshot))).await.map_err(failed)?;
+            if !snapshot.deliver(&process.brain).await {
+                return Err((StatusCode::INTERNAL_SERVER_ERROR, "the state cannot be kept".to_owned()));
+            }
             Ok(json(&()))
         }
         (Method::POST, "/dial") => {

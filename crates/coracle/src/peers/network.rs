@@ -349,7 +349,7 @@ impl Network {
 
     async fn tell(&self, message: Message) {
         if let Some(process) = self.process() {
-            let _ = process.brain.send(message).await;
+            let _ = process.urgent.send(message).await;
         }
     }
 

@@ -150,3 +150,17 @@ async fn an_even_number_of_members_is_refused_with_the_reason() {
         "a cluster has 1, 3, 5 or 7 members: an even number survives no more than the odd one below it"
     );
 }
+
+#[tokio::test]
+async fn a_starting_member_holds_no_lock_while_it_waits() {
+    // A future that holds a lock's guard across a wait is not `Send`.
+    fn unlocked<F: Future + Send>(future: F) -> F {
+        future
+    }
+    let cluster = three().start().await.unwrap();
+    let member = cluster.member(follower(&cluster));
+    unlocked(member.stop()).await;
+    unlocked(member.start()).await.unwrap();
+    assert!(member.is_running());
+    cluster.shutdown().await;
+}

@@ -24,11 +24,17 @@ impl Controller for Patcher {
 }
 
 fn leader_of_one_config_map(now: Now) -> (Leader, View) {
+    leader_of_config_maps(["settings".to_owned()], now)
+}
+
+fn leader_of_config_maps(names: impl IntoIterator<Item = String>, now: Now) -> (Leader, View) {
     let mut store = Store::new(StoreOptions::default());
-    let key = ObjectKey::new(CONFIG_MAPS, "default", "settings");
-    let body = coracle_api::canonical_json(&json!({"metadata": {"name": "settings", "namespace": "default"}}));
-    let write = coracle_store::Write::Put { key, body: body.into(), attributes: coracle_api::Attributes::new() };
-    let transaction = coracle_store::Transaction { writes: vec![write], ..Default::default() };
+    let writes = names.into_iter().map(|name| {
+        let key = ObjectKey::new(CONFIG_MAPS, "default", &name);
+        let body = coracle_api::canonical_json(&json!({"metadata": {"name": name, "namespace": "default"}}));
+        coracle_store::Write::Put { key, body: body.into(), attributes: coracle_api::Attributes::new() }
+    });
+    let transaction = coracle_store::Transaction { writes: writes.collect(), ..Default::default() };
     store.apply(1, &coracle_store::Entry { transactions: vec![transaction], ..coracle_store::Entry::at(now.wall) });
     let (view, options) = (store.view(), Arc::new(ServerOptions::default()));
     let manager = Manager::new(vec![Box::new(Patcher)]);
@@ -75,4 +81,18 @@ fn a_flood_of_normal_events_about_many_objects_is_thinned_and_other_events_pass(
     assert_eq!(written(EventType::Normal, "Patched", start), NOTICES_MAX);
     assert_eq!(written(EventType::Warning, "Failed", start), NOTICES_MAX + 10);
     assert_eq!(written(EventType::Normal, "Patched", start.after(Duration::from_millis(NOTICE_MILLIS * 3))), 3);
+}
+
+#[test]
+fn inputs_go_before_the_slices_of_a_resync_without_starving_it() {
+    let now = Now::default();
+    let (mut leader, view) = leader_of_config_maps((0..1000).map(|number| number.to_string()), now);
+    let mut resyncs_after = |inputs: usize| {
+        for _ in 0..inputs {
+            leader.run_after_input(&view, now);
+        }
+        leader.is_resyncing()
+    };
+    assert!(resyncs_after(INPUTS_PER_SLICE));
+    assert!(!resyncs_after(10 * INPUTS_PER_SLICE));
 }

@@ -141,7 +141,12 @@ impl Pods {
 
     /// A pod changed in the API.
     pub(super) fn watch(&mut self, object: &Arc<Object>, deleted: bool, context: &mut Context<'_>) {
-        let known = object.metadata().uid.as_ref().and_then(|uid| self.workers.get(uid)).map(|worker| worker.pod());
+        let mut worker = object.metadata().uid.as_ref().and_then(|uid| self.workers.get_mut(uid));
+        if self.compared && !self.listing && !deleted && worker.as_mut().is_some_and(|worker| worker.take_echo(object))
+        {
+            return;
+        }
+        let known = worker.as_ref().map(|worker| worker.pod());
         // A listing repeats every pod, and must not decode the unchanged ones.
         if let Some(known) = known.filter(|known| self.listing && !deleted && known.object == *object) {
             self.seen.insert(known.uid.clone());
@@ -231,7 +236,7 @@ impl Pods {
             self.touched.insert(pod.uid.clone());
             self.workers.insert(pod.uid.clone(), Box::new(PodWorker::new(pod, Some(kept), existing, context)));
         }
-        if !self.synced {
+        if !self.synced || (self.compared && self.arrived.is_empty()) {
             return;
         }
         let mut arrived: Vec<_> = std::mem::take(&mut self.arrived).into_iter().collect();
@@ -355,7 +360,13 @@ impl Pods {
 
     /// The API server answered a pod's request.
     pub(super) fn answered(&mut self, uid: &Uid, id: RequestId, response: &Response, context: &Context<'_>) {
-        self.with(uid, |worker| worker.answered(id, response, context));
+        let Some(worker) = self.workers.get_mut(uid) else { return };
+        worker.answered(id, response, context);
+        if worker.is_steady() {
+            worker.rest();
+        } else {
+            self.touched.insert(uid.clone());
+        }
     }
 
     /// Advances the workers that got an input or are due.

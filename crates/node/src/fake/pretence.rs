@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_api::Quantity;
 
 use super::Script;
-use crate::runtime::{ContainerSpec, Course};
+use crate::runtime::Course;
 
 /// How long a pod's containers run, as Go writes a duration: `90s`, `1h30m`.
 const DELAY: &str = "pod-complete.stage.kwok.x-k8s.io/delay";
@@ -34,12 +34,11 @@ pub(super) struct Load {
 }
 
 /// The script of a container. The error names the annotation that cannot be read.
-pub(super) fn script(spec: &ContainerSpec) -> Result<Script, String> {
-    let annotations = &spec.pod.annotations;
+pub(super) fn script(course: Course, annotations: &BTreeMap<String, String>) -> Result<Script, String> {
     let delay = read(annotations, DELAY, "duration", duration)?;
     let code = read(annotations, EXIT_CODE, "exit code", |text| text.parse::<u8>().ok())?;
     let said = delay.is_some() || code.is_some();
-    Ok(match spec.course {
+    Ok(match course {
         Course::Prepares => Script::exits(Duration::ZERO, 0),
         Course::Serves if !said => Script::runs(),
         Course::Accompanies => Script::runs(),

@@ -1,6 +1,5 @@
 //! Reports a pod to the API server: its status, one patch at a time, and finally its deletion.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use coracle_api::{Fields, Method, Request, Response, Revision, UserInfo};
@@ -11,6 +10,7 @@ use super::setup::Sandbox;
 use super::{Context, PodWorker, Step};
 use crate::RequestId;
 use crate::context::Purpose;
+use crate::pod_spec::digest;
 use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 
 /// The waits between tries to reach the API server.
@@ -19,6 +19,28 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// The fields to read of an answer.
 const VERSION: Fields = Fields::Only(&[("metadata", Fields::Only(&[("resourceVersion", Fields::All)]))]);
+
+/// The text before the revision in a pod from Coracle's API server.
+const BEFORE_VERSION: &[u8] = br#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":""#;
+
+/// The revision of the pod in an answer. Only an answer with another order of fields needs a scan.
+fn revision_of(pod: &[u8]) -> Option<Revision> {
+    match pod.strip_prefix(BEFORE_VERSION) {
+        Some(rest) => Revision::parse(std::str::from_utf8(rest.split(|byte| *byte == b'"').next()?).ok()?),
+        None => Revision::parse(VERSION.read(pod).ok()?["metadata"]["resourceVersion"].as_str()?),
+    }
+}
+
+/// Whether a patch of `status` would leave `stored` as it is. Conditions merge by type, and the patch may delete those of a resize.
+fn is_stored(status: &Value, stored: &Value) -> bool {
+    let covers = |own: &Value, theirs: &Value| {
+        own.as_object().into_iter().flatten().all(|(name, value)| name == "conditions" || theirs[name] == *value)
+    };
+    let conditions = stored["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    covers(status, stored)
+        && status["conditions"].as_array().into_iter().flatten().all(|own| conditions.iter().any(|c| covers(own, c)))
+        && RESIZE_CONDITIONS.into_iter().all(|kind| conditions.iter().all(|c| c["type"] != kind))
+}
 
 /// The state of a pod's status reports.
 #[derive(Debug)]
@@ -29,9 +51,13 @@ pub(super) struct Report {
     revision: Revision,
     /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
+    /// The worker advanced while that request was in flight, so the status may have changed.
+    outdated: bool,
     backoff: Backoff,
     /// When the next patch is due: once nothing else happens, or after a refusal.
     due: Option<Instant>,
+    /// An earlier agent wrote the status, and this one has sent none yet.
+    inherited: bool,
     /// The status was final before the agent started: it stays as it is.
     frozen: bool,
     /// The pod was deleted, as far as the agent can.
@@ -53,11 +79,9 @@ struct Summary {
 
 impl Summary {
     fn of(status: &Value, conditions: &[Condition]) -> Self {
-        let mut hasher = DefaultHasher::new();
-        status.hash(&mut hasher);
         // The status of a rejected pod has no conditions.
         let sent = status.get("conditions").map(|_| conditions.iter().map(Condition::summary).collect::<Vec<_>>());
-        Self { digest: hasher.finish(), conditions: sent.unwrap_or_default() }
+        Self { digest: digest(status), conditions: sent.unwrap_or_default() }
     }
 }
 
@@ -69,8 +93,10 @@ impl Report {
             acknowledged: None,
             revision: Revision::default(),
             in_flight: None,
+            outdated: false,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             due: None,
+            inherited: status["startTime"].is_string(),
             frozen: false,
             deleted: false,
         }
@@ -90,6 +116,11 @@ impl Report {
         }
     }
 
+    /// Whether the latest status is acknowledged or in flight.
+    pub(super) fn is_current(&self) -> bool {
+        !self.outdated && self.due.is_none() && (self.in_flight.is_some() || self.acknowledged.is_some())
+    }
+
     /// Whether no request is due or in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.due.is_none() && self.in_flight.is_none()
@@ -104,6 +135,7 @@ impl PodWorker {
     /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
+        self.report.outdated = self.report.in_flight.is_some();
         if self.gone || self.report.deleted || self.report.in_flight.is_some() {
             return;
         }
@@ -118,7 +150,8 @@ impl PodWorker {
             let summary = Summary::of(&status, &conditions);
             conditions.shrink_to_fit();
             self.report.conditions = conditions;
-            if self.report.acknowledged.as_ref() != Some(&summary) {
+            self.report.inherited = self.report.inherited && is_stored(&status, &self.pod.value()["status"]);
+            if !self.report.inherited && self.report.acknowledged.as_ref() != Some(&summary) {
                 return self.send_status(status, summary, context);
             }
         }
@@ -135,7 +168,9 @@ impl PodWorker {
             containers: &self.containers,
             address: self.address,
             started_at: self.started_at,
-            sandboxed: self.sandbox == Sandbox::Ready,
+            // Adopted containers have their sandbox before the runtime confirms it.
+            sandboxed: self.sandbox == Sandbox::Ready
+                || (self.sandbox == Sandbox::Creating && self.has_running_container()),
             initialized: self.initialized || self.initializes_again(),
             resize_pending: self.resize.pending.as_ref(),
             restarting: self.restart.has_happened.then_some(self.restart.until.is_some()),
@@ -198,12 +233,12 @@ impl PodWorker {
         self.report.backoff.reset();
         match sent {
             Sent::Status(summary) => {
-                let written = VERSION.read(&response.bytes()).unwrap_or_default();
-                let revision = written["metadata"]["resourceVersion"].as_str().and_then(Revision::parse);
-                self.report.revision = revision.unwrap_or_default();
+                self.report.revision = revision_of(&response.bytes()).unwrap_or_default();
                 self.report.acknowledged = Some(summary);
                 // The watch may have told of a later write already.
-                self.report.compare(self.pod.revision, &self.pod.value()["status"]);
+                if self.pod.revision > self.report.revision {
+                    self.report.compare(self.pod.revision, &self.pod.value()["status"]);
+                }
             }
             Sent::Delete => self.report.deleted = true,
         }

@@ -21,6 +21,11 @@ pub(super) struct Resize {
 }
 
 impl Resize {
+    /// Whether the node has allocated the size of the spec.
+    pub(super) fn is_allocated(&self) -> bool {
+        self.wanted.is_none()
+    }
+
     /// Takes a pod from the API, and returns it with the size of `allocated`.
     pub(super) fn hold_back(&mut self, pod: Arc<PodView>, allocated: &Value) -> Arc<PodView> {
         if !self.wanted.take().is_some_and(|before| before.is_sized_as(pod.value())) {

@@ -70,8 +70,10 @@ impl PodWorker {
         if !matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready) || !self.request_tokens(context) {
             return;
         }
-        self.objects_changed = false;
-        self.refresh_volumes(context);
+        let has_failed = self.volumes.values().any(|volume| volume.wanted.is_err() || volume.retry.is_some());
+        if std::mem::take(&mut self.objects_changed) || has_failed || self.volumes.is_empty() {
+            self.refresh_volumes(context);
+        }
         if self.sandbox == Sandbox::Ready && self.volumes.values().all(|volume| volume.written) {
             self.step = Step::Running;
         }

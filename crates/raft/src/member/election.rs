@@ -1,9 +1,14 @@
 //! When a member stands for election: time in ticks, and timeouts that are drawn from our own seed.
 
+use std::time::Duration;
+
 use coracle_base::{Instant, Now};
 use raft::StateRole;
 
 use super::Member;
+
+/// The shortest time in which a leader must hear a majority. A new lead costs a resync, and neither reads nor writes rely on this check.
+const QUORUM_WAIT: Duration = Duration::from_millis(600);
 
 impl Member {
     /// Whether this member is the whole group.
@@ -58,10 +63,15 @@ impl Member {
             return;
         }
         self.leave_hanging_disk(now);
+        let late = now.mono.saturating_since(self.next_due());
+        if self.is_leader() && late > self.config.heartbeat {
+            // The leader sent no heartbeat in that time, so it cannot expect answers.
+            self.next_tick = self.next_tick + late;
+        }
         while self.next_tick <= now.mono {
             // The raft crate must not stand for election while the log is not durable up to its end.
             let must_wait = self.installing.is_some() || (self.decides_alone() && !self.is_leader());
-            let stands = !must_wait && self.node.tick() && !self.is_leader();
+            let stands = !must_wait && self.tick_node() && !self.is_leader();
             if stands {
                 // It stands for election, perhaps once more in the same role and term.
                 self.draw_election_timeout();
@@ -75,6 +85,23 @@ impl Member {
         }
     }
 
+    /// One tick of the raft crate, which would check the majority after each election timeout, however short.
+    fn tick_node(&mut self) -> bool {
+        let raft = &mut self.node.raft;
+        if raft.state != StateRole::Leader {
+            self.unchecked = Duration::ZERO;
+        } else if raft.election_elapsed + 1 >= raft.election_timeout() {
+            self.unchecked += self.config.election.0;
+            raft.check_quorum = self.unchecked >= QUORUM_WAIT;
+            if raft.check_quorum {
+                self.unchecked = Duration::ZERO;
+            }
+        }
+        let acted = self.node.tick();
+        self.node.raft.check_quorum = true;
+        acted
+    }
+
     /// The leader's process has ended. Skips the rest of the election timeout, and campaigns within a heartbeat. A random delay keeps
     /// the followers from campaigning together.
     pub(super) fn gone(&mut self, member: super::MemberId) {
@@ -82,7 +109,8 @@ impl Member {
         if raft.leader_id != member.0 || member == self.config.id || !raft.promotable() {
             return;
         }
-        raft.election_elapsed = raft.election_elapsed.max(raft.election_timeout());
+        // The raft crate panics on a timeout beyond its range, so a longer silence does not count.
+        raft.election_elapsed = raft.election_timeout();
         self.drawn = raft.election_elapsed + 1 + self.rng.below(u64::from(super::io::TICKS_PER_HEARTBEAT)) as usize;
         raft.set_randomized_election_timeout(self.drawn);
     }

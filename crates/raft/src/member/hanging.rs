@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use coracle_base::{Instant, Now};
+use raft::eraftpb::MessageType;
 
-use super::{Member, MemberId};
+use super::{Member, MemberId, Output};
 
 /// How long a disk may take for one write before it counts as hanging. A disk that works takes milliseconds, and a slow one below a second.
 const DISK_WAIT: Duration = Duration::from_secs(3);
@@ -26,6 +27,22 @@ impl Member {
         let first = self.persisting.front().map(|(id, _)| *id);
         if self.awaited.map(|(id, _)| id) != first {
             self.awaited = first.map(|id| (id, now.mono));
+        }
+    }
+
+    /// A heartbeat's answer promises only the term, so it waits for no entries. Otherwise one slow sync would depose the leader.
+    /// A member whose disk hangs still falls silent.
+    pub(super) fn answer_heartbeats_early(&mut self, now: Now) {
+        let term_is_owed = self.persisting.front().is_some_and(|(first, _)| Some(*first) <= self.term_batch);
+        if term_is_owed || self.installing.is_some() || self.disk_hangs(now) {
+            return;
+        }
+        for output in &mut self.out {
+            if let Output::Send { message, after, .. } = output
+                && message.0.get_msg_type() == MessageType::MsgHeartbeatResponse
+            {
+                *after = None;
+            }
         }
     }
 

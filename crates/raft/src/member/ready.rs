@@ -85,6 +85,9 @@ impl Member {
         // current commit index. The entry that ends a membership change implies that the change is committed. A member that
         // forgot this would use the old group.
         if ready.must_sync() && self.hard_state != self.written {
+            if self.written.term != self.hard_state.term {
+                self.term_batch = Some(self.next_persist);
+            }
             self.written = self.hard_state;
             batch.hard_state = Some(self.hard_state);
         }

@@ -570,6 +570,7 @@ fn the_tail_behind_a_snapshot_is_bounded_in_bytes() {
     }
     group.save(member);
     assert_eq!(group.disks[&member].entries.len(), 4);
+    assert_eq!(group.members[&member].log_bytes(), io::TAIL_BYTES_MAX);
 }
 
 #[test]

@@ -20,9 +20,7 @@ const BYTES_A_THREAD: usize = 32 << 10;
 pub(super) struct MachineCode(Vec<u8>);
 
 impl MachineCode {
-    /// Compiles an image on threads of this niceness, which end with the compilation.
-    ///
-    /// In a shared pool a small image would wait for the functions of a large one. The allocator would also keep each thread's free memory.
+    /// Compiles an image on threads of this niceness.
     pub(super) fn compile(flavor: &Flavor, image: &[u8], niceness: i32) -> Result<Self, String> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let compile = || {
@@ -30,12 +28,7 @@ impl MachineCode {
             let engine = Engine::new(&flavor.compiling)?;
             if is_component(image) { engine.precompile_component(image) } else { engine.precompile_module(image) }
         };
-        let compiled = ThreadPoolBuilder::new()
-            .num_threads(cores.min(1 + image.len() / BYTES_A_THREAD))
-            .thread_name(|_| "coracle-compile".to_owned())
-            .start_handler(move |_| priority::for_spinning(niceness))
-            .build_scoped(ThreadBuilder::run, |pool| pool.install(compile));
-        compiled.map_err(|error| format!("cannot start the compiler's threads: {error}"))?.map(Self).map_err(not_wasm)
+        on_own_threads(cores.min(1 + image.len() / BYTES_A_THREAD), niceness, compile)?.map(Self).map_err(not_wasm)
     }
 
     /// Copies the code into executable memory. Fails if the program exceeds a bound of the engine's pool.
@@ -50,6 +43,22 @@ impl MachineCode {
         };
         loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
     }
+}
+
+/// Does the work in a pool whose threads end with it.
+///
+/// In a shared pool a small image would wait for the functions of a large one. The allocator would also keep each thread's free memory.
+pub(super) fn on_own_threads<T: Send>(
+    threads: usize,
+    niceness: i32,
+    work: impl FnOnce() -> T + Send,
+) -> Result<T, String> {
+    ThreadPoolBuilder::new()
+        .num_threads(threads)
+        .thread_name(|_| "coracle-compile".to_owned())
+        .start_handler(move |_| priority::for_spinning(niceness))
+        .build_scoped(ThreadBuilder::run, |pool| pool.install(work))
+        .map_err(|error| format!("cannot start the compiler's threads: {error}"))
 }
 
 /// The folder of machine code, with a file for each image and engine. `None`: the runtime keeps no files.

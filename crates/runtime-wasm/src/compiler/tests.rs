@@ -1,4 +1,5 @@
 use std::cell::Cell;
+use std::sync::mpsc;
 
 use super::*;
 use crate::slices::Slicing;
@@ -41,9 +42,13 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
     let program = compiler.program(&large, Metering::Off, || was_slow.set(true)).await.unwrap();
     assert!(was_slow.get() && !is_optimised(&compiler, &program));
     assert!(compiler.waiting_message("next", 2_000_000).contains("(2.0 MB) to machine code; an image of 0.5 MB took "));
-    tokio::task::yield_now().await;
-    drop(compiler.background.enter(u64::MAX).await);
-    assert!(is_optimised(&compiler, &program));
+    let optimised = async {
+        let mut looks = tokio::time::interval(Duration::from_millis(10));
+        while !is_optimised(&compiler, &program) {
+            looks.tick().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_mins(1), optimised).await.expect("the code is optimised");
     let large = image(&restarted, LARGE, table);
     let program = restarted.program(&large, Metering::Off, || panic!("its code is kept")).await.unwrap();
     assert!(is_optimised(&restarted, &program));
@@ -56,4 +61,45 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
     let large = image(&compiler, LARGE, "(func $again return_call $again)");
     let program = compiler.program(&large, Metering::Off, || ()).await.unwrap();
     assert!(is_optimised(&compiler, &program));
+}
+
+#[test]
+fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
+    thread_local! {
+        static HELD: Cell<Option<mpsc::Sender<()>>> = const { Cell::new(None) };
+    }
+    let (held, freed) = mpsc::channel::<()>();
+    machine_code::on_own_threads(2, 0, move || HELD.set(Some(held))).unwrap();
+    assert_eq!(freed.recv_timeout(Duration::from_mins(1)), Err(mpsc::RecvTimeoutError::Disconnected));
+}
+
+#[cfg(all(target_arch = "x86_64", target_os = "linux"))]
+#[tokio::test]
+async fn optimising_frees_the_quick_code_and_leaves_only_a_mapped_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let (job, _) = compiler.read(image(&compiler, 10, "").digest, Metering::Off).unwrap();
+    let program = compiler.quick_program(&job).unwrap();
+    let quick = Arc::downgrade(&program.code());
+    Arc::clone(&compiler).optimise_later(job, Arc::downgrade(&program)).await;
+    assert!(is_optimised(&compiler, &program) && quick.upgrade().is_none());
+    let mapped = std::fs::read_to_string("/proc/self/maps").unwrap();
+    assert!(mapped.contains(dir.path().file_name().unwrap().to_str().unwrap()), "the code is a copy in memory");
+}
+
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn a_trap_in_quick_code_names_its_functions() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let traps = image(&compiler, 10, r#"(func $gives_up unreachable) (func $tries (export "run") call $gives_up)"#);
+    let flavor = compiler.engines.quick(Calls::Single).unwrap();
+    let code = MachineCode::compile(&flavor, &compiler.contents(&traps.digest).unwrap(), 0).unwrap();
+    let Ok(Compiled::Module(module)) = code.load(&flavor.engine) else { panic!("the module does not load") };
+    let mut store = wasmtime::Store::new(&flavor.engine, ());
+    store.set_epoch_deadline(1);
+    let instance = wasmtime::Instance::new(&mut store, &module, &[]).unwrap();
+    let run = instance.get_typed_func::<(), ()>(&mut store, "run").unwrap();
+    let stack = format!("{:?}", run.call(&mut store, ()).unwrap_err());
+    assert!(stack.contains("!gives_up") && stack.contains("!tries"), "{stack}");
 }

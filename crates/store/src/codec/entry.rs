@@ -7,9 +7,16 @@ use super::{Damage, ReadKeys, Reader, WriteKeys, Writer, error};
 use crate::{CodecError, Entry, Pool, Precondition, Render, Settlement, Transaction, Want, Write};
 
 const FORMAT: u8 = 1;
+/// The estimated bytes of the keys, attributes and conditions around a body. A buffer that grows copies every body again.
+const WRITE_OVERHEAD: usize = 512;
 
 pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
-    let mut w = Writer::default();
+    let writes = entry.transactions.iter().flat_map(|transaction| &transaction.writes);
+    let sizes = writes.map(|write| match write {
+        Write::Put { body, .. } => WRITE_OVERHEAD + body.len(),
+        Write::Delete { .. } => WRITE_OVERHEAD,
+    });
+    let mut w = Writer::with_capacity(sizes.sum());
     w.byte(FORMAT);
     w.signed(entry.time.as_nanos());
     w.list(&entry.transactions, write_transaction);

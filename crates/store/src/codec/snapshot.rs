@@ -20,7 +20,10 @@ const FORMAT: u8 = 1;
 const CHECKSUM_LEN: usize = 32;
 
 pub(crate) fn encode_snapshot(view: &View) -> Vec<u8> {
-    let mut w = Writer::default();
+    let old = view.window().steps().iter().flat_map(|step| &step.replaced).filter_map(|old| old.object.as_ref());
+    let bodies = view.total_bytes() + old.map(|object| object.body().len()).sum::<usize>();
+    // A buffer that doubles leaves its smaller copies with the allocator. The quarter is for keys and attributes.
+    let mut w = Writer::with_capacity(bodies + bodies / 4);
     w.raw(MAGIC);
     w.byte(FORMAT);
     write_state(&mut w, view.root());

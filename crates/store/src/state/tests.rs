@@ -309,3 +309,19 @@ fn a_page_goes_on_behind_the_last_name() {
     assert_eq!(page(Some("b"), ("a", "9")), ["b/1"]);
     assert!(page(Some("a"), ("b", "0")).is_empty());
 }
+
+#[test]
+fn a_typed_value_stays_in_the_cache_only_while_it_has_readers() {
+    let mut store = Store::new(StoreOptions::default());
+    apply(&mut store, write([put("read", 1), put("unread", 1)])).unwrap();
+    let typed = |store: &Store, name: &str| store.view().typed::<Value>(&key(name)).unwrap();
+    let read = typed(&store, "read");
+    let bytes = store.view().cache_bytes();
+    let unread = Arc::downgrade(&typed(&store, "unread"));
+    for seconds in (30..300).step_by(30) {
+        store.apply(1, &at(seconds, Vec::new()));
+        assert!(Arc::ptr_eq(&read, &typed(&store, "read")));
+    }
+    assert!(unread.upgrade().is_none());
+    assert_eq!(store.view().cache_bytes(), bytes);
+}

@@ -34,7 +34,13 @@ pub(super) fn arrange(
             key_of(item, key)?;
         }
     }
-    let position = |list: &[Value], item: &Value| list.iter().position(|other| same(other, item, key));
+    let position = |list: &[Value], item: &Value| {
+        if key.is_empty() {
+            return list.iter().position(|other| other == item);
+        }
+        let own = item.get(key);
+        list.iter().position(|other| other.get(key) == own)
+    };
     let mut named = Vec::new();
     let mut others = Vec::new();
     for item in merged {

@@ -108,18 +108,21 @@ fn mount_token(spec: &mut Value, rng: &mut Rng) {
     let existing = items(spec, "volumes").iter().map(|volume| text(volume, "name"));
     let existing = existing.into_iter().find(|name| name.starts_with(TOKEN_VOLUME)).map(str::to_owned);
     let name = existing.clone().unwrap_or_else(|| format!("{TOKEN_VOLUME}{}", rng.name_suffix(5)));
-    let mount = json!({"name": name, "readOnly": true, "mountPath": TOKEN_PATH});
+    let mount = || json!({"name": name, "readOnly": true, "mountPath": TOKEN_PATH});
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
         for container in items_mut(spec, list) {
             if items(container, "volumeMounts").iter().all(|mount| mount["mountPath"] != TOKEN_PATH) {
-                push(container, "volumeMounts", mount.clone());
+                push(container, "volumeMounts", mount());
                 mounted = true;
             }
         }
     }
     if mounted && existing.is_none() {
-        push(spec, "volumes", json!({"name": name, "projected": token_source()}));
+        // `json!` would copy the source.
+        let mut volume = json!({"name": name});
+        volume["projected"] = token_source();
+        push(spec, "volumes", volume);
     }
 }
 

@@ -62,6 +62,26 @@ pub(super) fn default_pod_spec(spec: &mut Value) {
     default(spec, "enableServiceLinks", true);
 }
 
+/// Completes the fields that admission gives to a defaulted spec: the account, amounts of LimitRanges, and the overhead.
+pub(super) fn default_admitted(spec: &mut Value) {
+    mirror_service_account(spec);
+    for list in ["containers", "initContainers"] {
+        for container in items_mut(spec, list) {
+            if let Some(resources) = present_mut(container, "resources") {
+                round_resources(resources);
+            }
+            default_requests(container);
+        }
+    }
+    if let Some(overhead) = present_mut(spec, "overhead") {
+        round_list(overhead);
+    }
+    if let Some(resources) = present_mut(spec, "resources") {
+        round_resources(resources);
+        default_pod_requests(spec);
+    }
+}
+
 /// `serviceAccount` is an old name of `serviceAccountName`, and is always shown beside it.
 fn mirror_service_account(spec: &mut Value) {
     let mut name = text(spec, "serviceAccountName").to_owned();

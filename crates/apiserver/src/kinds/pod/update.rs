@@ -155,12 +155,20 @@ pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
     check_restarts(new, old, &path.child("containerStatuses"), causes);
 }
 
+/// Whether [`check_status`] needs the spec of the old pod: a container has ended.
+pub(crate) fn status_check_reads_spec(old: &Value) -> bool {
+    items(&old["status"], "containerStatuses").iter().any(ended)
+}
+
+fn ended(container: &Value) -> bool {
+    !container["state"]["terminated"].is_null()
+}
+
 /// A container that is not to be restarted stays ended.
 fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    if pod::may_restart_all(&old["spec"]) {
+    if !status_check_reads_spec(old) || pod::may_restart_all(&old["spec"]) {
         return;
     }
-    let ended = |container: &Value| !container["state"]["terminated"].is_null();
     for (index, was) in items(&old["status"], "containerStatuses").iter().enumerate() {
         let name = text(was, "name");
         let find = |list: &[Value]| list.iter().find(|container| text(container, "name") == name).cloned();

@@ -152,7 +152,8 @@ fn node_labels(spec: &Value, at: &str, warnings: &mut Vec<String>) {
 
 fn null_selectors(spec: &Value, at: &str, warnings: &mut Vec<String>) {
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let (affinity, path) = (&spec["affinity"][kind], format!("{at}spec.affinity.{kind}"));
+        let Some(affinity) = spec["affinity"].get(kind) else { continue };
+        let path = format!("{at}spec.affinity.{kind}");
         let (required, preferred) =
             ("requiredDuringSchedulingIgnoredDuringExecution", "preferredDuringSchedulingIgnoredDuringExecution");
         for (index, term) in items(affinity, required).iter().enumerate() {

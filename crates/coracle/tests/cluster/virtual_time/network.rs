@@ -1,6 +1,7 @@
 //! Sockets of guests over a whole cluster: services by name, datagrams and policies, with a program of the standard library.
 
 use std::process::Command;
+use std::sync::LazyLock;
 
 use super::*;
 
@@ -18,7 +19,8 @@ fn program() -> Vec<u8> {
 }
 
 async fn cluster() -> Cluster {
-    virtual_cluster().nodes(1).image("example.com/sockets:1", program()).start().await.unwrap()
+    static SOCKETS: LazyLock<Vec<u8>> = LazyLock::new(program);
+    virtual_cluster().nodes(1).image("example.com/sockets:1", SOCKETS.clone()).start().await.unwrap()
 }
 
 async fn run(cluster: &Cluster, name: &str, args: &[&str], restart: &str) {

@@ -1,4 +1,4 @@
-//! Transactions that wait for a hanging disk, on a sole member.
+//! A sole member and its disk: transactions that wait while it hangs, and the time of snapshots.
 
 use coracle_api::resources::CONFIG_MAPS;
 use coracle_api::{Attributes, ObjectKey, Response, canonical_json};
@@ -98,4 +98,13 @@ fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs()
     for number in [0, 1, 101] {
         assert!(matches!(alone.settled[&number], Settled::Applied(Ok(_))), "{number}");
     }
+}
+
+#[test]
+fn a_log_that_grows_slowly_gets_a_snapshot_before_it_is_full() {
+    let mut alone = Alone::new();
+    alone.plane.options.snapshot_after = 3 << 20;
+    alone.write(0);
+    let outputs = alone.plane.step(alone.now.after(crate::control_plane::SNAPSHOT_EARLY_AFTER), Input::Tick);
+    assert!(outputs.iter().any(|output| matches!(output, Output::SaveSnapshot { .. })));
 }

@@ -247,6 +247,26 @@ impl Harness {
         self.objects.remove(&ObjectKey::new(PODS, "default", name));
     }
 
+    /// A controller sets a condition of a pod.
+    pub(super) fn pod_condition(&mut self, name: &str, kind: &str, status: &str) {
+        let key = ObjectKey::new(PODS, "default", name);
+        let mut pod = self.objects[&key].clone();
+        let conditions = pod["status"]["conditions"].as_array_mut().unwrap();
+        conditions.retain(|condition| condition["type"] != kind);
+        conditions.push(json!({"type": kind, "status": status}));
+        self.store(key, pod);
+    }
+
+    /// Whether the agent asks for a tick at once.
+    pub(super) fn is_due(&self) -> bool {
+        self.agent.next_wakeup().is_some_and(|wakeup| wakeup <= self.now.mono)
+    }
+
+    pub(super) fn is_node_ready(&self) -> bool {
+        let conditions = self.objects[&ObjectKey::new(NODES, "", "node-1")]["status"]["conditions"].as_array().unwrap();
+        conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    }
+
     pub(super) fn node_condition(&mut self, kind: &str, status: &str) {
         let key = ObjectKey::new(NODES, "", "node-1");
         let mut node = self.objects[&key].clone();
@@ -272,6 +292,25 @@ impl Harness {
     pub(super) fn restart_without_checkpoint(&mut self) {
         self.begin_anew(None);
         self.tell_everything();
+    }
+
+    /// Another process takes the fake node over, and knows only the API's objects.
+    pub(super) fn take_over(&mut self) {
+        self.runtime.lose_containers();
+        self.pending.clear();
+        self.now.mono = Instant::ZERO;
+        for (key, pod) in self.objects.iter().filter(|(key, _)| key.resource == PODS) {
+            for (delay, event) in self.runtime.resume(&object(key, pod.clone()), &self.config, self.now) {
+                self.sequence += 1;
+                self.pending.insert((self.now.mono + delay, self.sequence), event);
+            }
+        }
+        self.restart_agent_without_checkpoint();
+    }
+
+    /// How many writes and Events all pods have had.
+    pub(super) fn pod_traffic(&self) -> (usize, usize) {
+        (self.pod_writes, self.events.len())
     }
 
     pub(super) fn restart_without_api(&mut self) {
@@ -355,7 +394,7 @@ impl Harness {
                     }
                     self.step(Input::Runtime(event));
                 }
-            } else if self.agent.next_wakeup().is_some_and(|wakeup| wakeup <= self.now.mono) {
+            } else if self.is_due() {
                 self.step(Input::Tick);
             } else {
                 return;

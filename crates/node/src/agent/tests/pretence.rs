@@ -9,6 +9,34 @@ use crate::fake::FakeRuntime;
 use crate::runtime::{ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent};
 
 #[test]
+fn fake_pods_outlast_their_process_without_a_write_or_an_event_and_end_on_time() {
+    let mut h = Harness::new();
+    let (mut web, mut job) = (pod("web"), pod("job"));
+    web["spec"]["initContainers"] = json!([{"name": "migrate", "image": "m"}]);
+    web["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
+    job["spec"]["restartPolicy"] = json!("Never");
+    job["metadata"]["annotations"] = json!({"pod-complete.stage.kwok.x-k8s.io/delay": "90s"});
+    h.apply(web);
+    h.apply(job);
+    h.advance(secs(30));
+    let before = h.pod_traffic();
+    h.take_over();
+    h.advance(secs(59));
+    assert_eq!((h.pod_traffic(), h.running()), (before, 2));
+    h.advance(secs(1));
+    assert_eq!(h.last_phase("job"), "Succeeded");
+    h.pod_condition("web", "Ready", "False");
+    h.settle();
+    assert_eq!(h.condition("web", "Ready"), "True");
+    // The status also holds while the runtime has not confirmed the sandbox.
+    let before = h.pod_traffic();
+    h.sandboxes_wait();
+    h.take_over();
+    h.settle();
+    assert_eq!(h.pod_traffic(), before);
+}
+
+#[test]
 fn init_containers_end_at_once_and_the_others_stay() {
     let mut h = Harness::new();
     let mut pod = pod("web");

@@ -111,3 +111,43 @@ fn an_agent_that_starts_again_takes_no_pod_from_its_services() {
     h.advance(secs(30));
     assert_eq!(h.readiness(), ready);
 }
+
+#[test]
+fn a_changed_status_wakes_the_agent_only_if_it_contradicts_the_node() {
+    let mut h = Harness::new();
+    h.apply(pod("p"));
+    h.advance(secs(2));
+    h.pod_condition("p", "example.com/seen", "True");
+    assert!(!h.is_due());
+    h.pod_condition("p", "Ready", "False");
+    h.settle();
+    assert_eq!(h.condition("p", "Ready"), "True");
+}
+
+#[test]
+fn a_running_pod_turns_ready_when_its_readiness_gate_opens() {
+    let mut h = Harness::new();
+    let mut gated = pod("p");
+    gated["spec"]["readinessGates"] = json!([{"conditionType": "example.com/gate"}]);
+    h.apply(gated);
+    h.advance(secs(2));
+    assert!(h.readiness().is_empty());
+    h.pod_condition("p", "example.com/gate", "True");
+    h.settle();
+    assert_eq!(h.readiness()[0], "+2s p True");
+}
+
+#[test]
+fn after_an_outage_the_node_is_ready_as_soon_as_one_of_its_pods_is() {
+    let mut h = Harness::new();
+    h.apply(pod("p"));
+    h.advance(secs(2));
+    h.connected(false);
+    h.node_condition("Ready", "Unknown");
+    h.advance(secs(70));
+    h.connected(true);
+    assert!(!h.is_node_ready());
+    h.pod_condition("p", "Ready", "False");
+    h.settle();
+    assert!(h.is_node_ready());
+}

@@ -111,3 +111,59 @@ fn a_leader_whose_disk_hangs_keeps_its_lead_where_nobody_could_decide_without_it
     group.pass(1_000);
     assert_eq!(group.leader(), Some(leader), "reads need no disk");
 }
+
+/// A group with the short timeouts whose leader needs its only follower. Returns the leader first.
+fn pair() -> (Group, MemberId, MemberId) {
+    let mut group = Group::new(2);
+    for (id, member) in &mut group.members {
+        *member = Member::new(group.now, member.config.clone().lan(), None, Rng::seeded(id.0));
+    }
+    group.run_until(|group| group.leader().is_some());
+    group.pass(10);
+    let leader = group.leader().unwrap();
+    (group, leader, MemberId(3 - leader.0))
+}
+
+#[test]
+fn a_slow_sync_of_a_follower_stops_neither_the_lead_nor_reads() {
+    let (mut group, leader, follower) = pair();
+    group.stuck = Some(follower);
+    group.propose(1, "a");
+    group.pass(200);
+    group.step(leader, Input::ReadIndex(ReadId(1)));
+    assert_eq!(group.readable, [ReadId(1)]);
+    assert!(group.applied(leader).is_empty(), "the entry still waits for the disk");
+    group.run_until(|group| group.leader().is_none());
+}
+
+#[test]
+fn a_leader_outlasts_a_short_pause_of_its_follower_but_no_long_one() {
+    let (mut group, leader, follower) = pair();
+    group.down.push(follower);
+    group.pass(50);
+    assert_eq!(group.leader(), Some(leader));
+    group.pass(80);
+    assert_eq!(group.leader(), None);
+}
+
+#[test]
+fn a_leader_does_not_count_its_own_pause_as_silence_of_the_others() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    let leader = group.leader().unwrap();
+    for _ in 0..10 {
+        group.now = group.now.after(Duration::from_millis(1100));
+        group.step(leader, Input::Tick);
+        assert_eq!(group.leader(), Some(leader));
+    }
+}
+
+#[test]
+fn a_follower_may_learn_of_the_end_of_its_leader_just_before_the_longest_timeout() {
+    let (mut group, leader, follower) = pair();
+    group.down.push(leader);
+    let member = group.members.get_mut(&follower).unwrap();
+    member.node.raft.election_elapsed = member.config.election_ticks().1 - 1;
+    group.step(follower, Input::Gone(leader));
+    group.run_until(|group| group.members[&follower].leader().is_none());
+}

@@ -1,0 +1,103 @@
+//! The fields of a type by name. Every walker looks up each field of each object here, so the search compares numbers.
+
+use std::ops::Index;
+
+use super::Field;
+
+/// The fields of a type, in the order of their names.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct FieldTable {
+    /// The [`prefix`] of each field's name.
+    prefixes: Vec<u64>,
+    fields: Vec<Field>,
+}
+
+/// The first eight bytes of a name. Names with different prefixes sort as these numbers do.
+fn prefix(name: &str) -> u64 {
+    match name.as_bytes().first_chunk::<8>() {
+        Some(bytes) => u64::from_be_bytes(*bytes),
+        None => name.bytes().rev().fold(0, |rest, byte| (u64::from(byte) << 56) | (rest >> 8)),
+    }
+}
+
+impl FieldTable {
+    /// The field of this name.
+    pub fn get(&self, name: &str) -> Option<&Field> {
+        let wanted = prefix(name);
+        let found = &self.fields[self.prefixes.binary_search(&wanted).ok()?];
+        if found.name == name {
+            return Some(found);
+        }
+        // Several names share the prefix.
+        self.position(name).ok().map(|at| &self.fields[at])
+    }
+
+    fn position(&self, name: &str) -> Result<usize, usize> {
+        self.fields.binary_search_by(|field| field.name.as_str().cmp(name))
+    }
+
+    /// Adds a field, or replaces the one of its name. Fields that come in order move no others.
+    pub fn insert(&mut self, field: Field) {
+        match self.position(&field.name) {
+            Ok(at) => self.fields[at] = field,
+            Err(at) => {
+                self.prefixes.insert(at, prefix(&field.name));
+                self.fields.insert(at, field);
+            }
+        }
+    }
+
+    /// Whether the type has a field of this name.
+    pub fn contains_key(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// Whether the type has no fields.
+    pub fn is_empty(&self) -> bool {
+        self.fields.is_empty()
+    }
+
+    /// The names of the fields.
+    pub fn keys(&self) -> impl Iterator<Item = &String> {
+        self.fields.iter().map(|field| &field.name)
+    }
+
+    /// The fields.
+    pub fn values(&self) -> std::slice::Iter<'_, Field> {
+        self.fields.iter()
+    }
+}
+
+impl Index<&str> for FieldTable {
+    type Output = Field;
+
+    fn index(&self, name: &str) -> &Field {
+        self.get(name).expect("the type has the field")
+    }
+}
+
+impl FromIterator<Field> for FieldTable {
+    fn from_iter<I: IntoIterator<Item = Field>>(fields: I) -> Self {
+        let mut table = Self::default();
+        for field in fields {
+            table.insert(field);
+        }
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::Shape;
+
+    #[test]
+    fn names_that_begin_alike_are_told_apart() {
+        let names = ["containers", "b", "", "containe", "ab", "a\0", "a", "containerPort", "é", "b"];
+        let table: FieldTable = names.into_iter().map(|name| Field::new(name, Shape::Any)).collect();
+        assert!(names.into_iter().all(|name| table[name].name == name));
+        assert!(table.keys().is_sorted());
+        assert_eq!(table.values().len(), names.len() - 1);
+        assert!(!table.contains_key("container") && !table.contains_key("c"));
+    }
+}

@@ -1,0 +1,53 @@
+//! A text as the key of a large ordered map.
+
+use std::sync::Arc;
+
+/// Orders as its text does, and holds the first `WORDS` times eight bytes inline.
+///
+/// A search then follows no pointer, and the copy of a persistent map's node changes no reference count.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SortKey<const WORDS: usize> {
+    /// Big-endian, padded with zeros.
+    head: [u64; WORDS],
+    /// The text, if `head` alone does not determine it.
+    whole: Option<Arc<str>>,
+}
+
+/// The key for an object's name. Most generated names fit inline.
+pub type NameKey = SortKey<4>;
+
+impl<const WORDS: usize> SortKey<WORDS> {
+    /// The key of a text, which it shares if the text is long.
+    pub fn of(text: &Arc<str>) -> Self {
+        Self::with(text, || Arc::clone(text))
+    }
+
+    /// The key of a text, which it copies if the text is long.
+    pub fn copied(text: &str) -> Self {
+        Self::with(text, || text.into())
+    }
+
+    fn with(text: &str, whole: impl FnOnce() -> Arc<str>) -> Self {
+        let (mut head, length) = ([[0_u8; 8]; WORDS], text.len().min(WORDS * 8));
+        head.as_flattened_mut()[..length].copy_from_slice(&text.as_bytes()[..length]);
+        let is_ambiguous = length < text.len() || text.as_bytes().last() == Some(&0);
+        Self { head: head.map(u64::from_be_bytes), whole: is_ambiguous.then(whole) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_order_as_their_texts_do() {
+        let texts =
+            ["", "\0", "a", "a\0", "a\0\0", "a\0b", "b", "1234567", "12345678", "123456789", "1234567é", "1234567ü"];
+        for a in texts {
+            for b in texts {
+                assert_eq!(SortKey::<1>::copied(a).cmp(&SortKey::copied(b)), a.cmp(b), "{a:?} {b:?}");
+                assert_eq!(NameKey::copied(a).cmp(&NameKey::copied(b)), a.cmp(b), "{a:?} {b:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The first member's memory and its large stores by the minute, so that a short run shows which one grows.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::figures::number;
+use super::say;
+use super::shared::{Phase, Shared, clock};
+
+/// The pause between two lines.
+const INTERVAL: Duration = Duration::from_mins(1);
+const KIB: f64 = 1024.0;
+const MIB: f64 = KIB * KIB;
+/// Each figure's label, its field in the process's status or the metrics, and its divisor.
+const FIGURES: [(&str, &str, f64); 8] = [
+    ("anonymous", "RssAnon:", KIB),
+    ("file-backed", "RssFile:", KIB),
+    ("log", "coracle_raft_log_bytes ", MIB),
+    ("window", "coracle_store_window_bytes ", MIB),
+    ("objects", "coracle_store_object_bytes ", MIB),
+    ("cache", "coracle_store_cache_bytes ", MIB),
+    ("guests", r#"coracle_node_container_memory_bytes{node="first"} "#, MIB),
+    ("tasks (count)", "coracle_tasks ", 1.0),
+];
+
+/// Prints a line a minute until the load ends. The line of a sleeping member lacks the metrics.
+pub(super) async fn report(shared: Arc<Shared>, process: u32) {
+    while shared.phase() == Phase::Load {
+        let mut text = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+        if let Ok(answer) = shared.servers[0].get("/metrics").await {
+            text.push_str(&answer.text);
+        }
+        let mut line = format!("{}  MiB of first:", clock(shared.elapsed()));
+        for (label, field, divisor) in FIGURES {
+            if let Some(value) = number(&text, field) {
+                let _ = write!(line, "  {label} {:.1}", value / divisor);
+            }
+        }
+        say(&line);
+        shared.rest(INTERVAL).await;
+    }
+}
