@@ -4,6 +4,7 @@
 //! succeeds or finds the real refusal.
 
 mod collection;
+mod retries;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use coracle_base::{Instant, Now, Rng};
 use coracle_store::{Applied, Refused, Transaction, View};
 
 use self::collection::Collection;
+use self::retries::Retries;
 use crate::answer::{ListMeta, Listing};
 use crate::authorize::{Access, effective_user};
 use crate::callout::{Asked, Callout};
@@ -22,10 +24,6 @@ use crate::watcher::Watcher;
 use crate::webhook::{Calls, WebhookOutcome};
 use crate::{Heartbeats, ServerOptions, answer, error};
 
-/// How often a request is run again after a conflict.
-const RETRIES_MAX: u32 = 5;
-/// How often another generated name is tried.
-const NAME_RETRIES_MAX: u32 = 8;
 /// How long after its first wait a request may begin another. Kubernetes waits about as long for the ServiceAccount `default`.
 const WAITING_MAX: Duration = Duration::from_secs(2);
 
@@ -187,8 +185,7 @@ pub struct RequestMachine {
     heartbeats: Heartbeats,
     rng: Rng,
     stage: Stage,
-    /// How often it has been run again.
-    retries: u32,
+    retries: Retries,
     /// When it first waited for a later view.
     waiting_since: Option<Instant>,
     warnings: Vec<String>,
@@ -246,7 +243,7 @@ impl RequestMachine {
             calls: Calls::new(rng.clone().fork()),
             rng,
             stage: Stage::Idle,
-            retries: 0,
+            retries: Retries::default(),
             waiting_since: None,
             warnings: Vec::new(),
             notice: None,
@@ -297,10 +294,12 @@ impl RequestMachine {
                     None => self.run(&replay.view, replay.now, replay.waited),
                 }
             }
-            (Stage::Deleting(mut collection), Resume::SettledAll(outcomes)) => match collection.settled(outcomes) {
-                Ok(()) => self.delete(view, now, collection),
-                Err(status) => self.respond(Response::from(status)),
-            },
+            (Stage::Deleting(mut collection), Resume::SettledAll(outcomes)) => {
+                match collection.settled(now.mono, outcomes) {
+                    Ok(()) => self.delete(view, now, collection),
+                    Err(status) => self.respond(Response::from(status)),
+                }
+            }
             (stage, resume) => panic!("a request in stage {stage:?} was resumed with {resume:?}"),
         }
     }
@@ -414,10 +413,8 @@ impl RequestMachine {
     }
 
     fn refused(&mut self, view: &View, now: Now, pending: Pending, refused: Refused) -> Next {
-        let retries_max = if pending.generated_name { NAME_RETRIES_MAX } else { RETRIES_MAX };
         // If another writer took the value, the next run sees that and gives a precise refusal.
-        if refused.moved_on() && self.retries < retries_max {
-            self.retries += 1;
+        if self.retries.allow(now.mono, &pending.key, pending.generated_name, &refused) {
             return self.run(view, now, false);
         }
         let mut status = error::refused(pending.routed.resource(), &pending.key, refused);

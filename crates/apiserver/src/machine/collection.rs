@@ -5,9 +5,11 @@
 use std::collections::VecDeque;
 
 use coracle_api::{ObjectKey, Response, Status};
+use coracle_base::Instant;
 use coracle_store::{Refused, Transaction};
 
-use super::{Proposed, RETRIES_MAX};
+use super::Proposed;
+use super::retries::Retries;
 use crate::error;
 use crate::route::{self, Routed, Run};
 
@@ -18,8 +20,7 @@ const ROUND_MAX: usize = 512;
 #[derive(Debug)]
 struct Doomed {
     key: ObjectKey,
-    /// How often its deletion was refused because it had been written in between.
-    retries: u32,
+    retries: Retries,
 }
 
 /// The remaining objects to delete, and the final response.
@@ -33,7 +34,7 @@ pub(super) struct Collection {
 
 impl Collection {
     pub(super) fn new(routed: Routed, keys: Vec<ObjectKey>, response: Response) -> Self {
-        let left = keys.into_iter().map(|key| Doomed { key, retries: 0 }).collect();
+        let left = keys.into_iter().map(|key| Doomed { key, retries: Retries::default() }).collect();
         Self { routed, left, proposed: Vec::new(), response }
     }
 
@@ -68,22 +69,22 @@ impl Collection {
     }
 
     /// Records the outcomes of a round.
-    pub(super) fn settled(&mut self, outcomes: Vec<Proposed>) -> Result<(), Status> {
+    pub(super) fn settled(&mut self, now: Instant, outcomes: Vec<Proposed>) -> Result<(), Status> {
         let proposed = std::mem::take(&mut self.proposed);
         assert_eq!(proposed.len(), outcomes.len(), "each transaction has one outcome");
         for (doomed, outcome) in proposed.into_iter().zip(outcomes) {
             match outcome {
                 Proposed::Settled(Ok(_)) => {}
-                Proposed::Settled(Err(refused)) => self.refused(doomed, refused)?,
+                Proposed::Settled(Err(refused)) => self.refused(now, doomed, refused)?,
                 Proposed::Unsettled(status) => return Err(status),
             }
         }
         Ok(())
     }
 
-    fn refused(&mut self, doomed: Doomed, refused: Refused) -> Result<(), Status> {
-        if refused.moved_on() && doomed.retries < RETRIES_MAX {
-            self.left.push_back(Doomed { retries: doomed.retries + 1, ..doomed });
+    fn refused(&mut self, now: Instant, mut doomed: Doomed, refused: Refused) -> Result<(), Status> {
+        if doomed.retries.allow(now, &doomed.key, false, &refused) {
+            self.left.push_back(doomed);
             return Ok(());
         }
         Err(error::refused(self.routed.resource(), &doomed.key, refused))

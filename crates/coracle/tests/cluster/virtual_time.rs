@@ -39,6 +39,20 @@ async fn pods(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn fifty_concurrent_patches_without_a_version_all_take_effect() {
+    let cluster = virtual_cluster().nodes(0).start().await.unwrap();
+    cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: shared}}").await.unwrap();
+    let path = "/api/v1/namespaces/default/configmaps/shared";
+    let patches = (0..50).map(|writer| {
+        let patch = Request::new(Method::Patch, path, UserInfo::default()).content_type("application/merge-patch+json");
+        cluster.request(patch.json(json!({"data": {writer.to_string(): "here"}})))
+    });
+    let answers = futures_util::future::join_all(patches).await;
+    assert_eq!(answers.iter().map(|answer| answer.status).collect::<Vec<_>>(), [200; 50]);
+    assert_eq!(read(&cluster, path).await["data"].as_object().unwrap().len(), 50);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_deployment_on_fake_nodes_becomes_available() {
     let real = Instant::now();
     let cluster = virtual_cluster().fake_nodes(2).start().await.unwrap();
