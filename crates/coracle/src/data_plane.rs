@@ -122,7 +122,7 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     member.spawn("scale to zero", scale_to_zero::serve(Arc::clone(&plane), gather));
     let options = settings.ingress;
     if options.http.is_some() || options.https.is_some() {
-        let tls = IngressTls { provider: tls::provider(), default: tls::self_signed(DEFAULT_HOST)? };
+        let tls = IngressTls { provider: tls::server_provider(), default: tls::self_signed(DEFAULT_HOST)? };
         let serving = ingress::serve(Arc::clone(&plane), options, tls, opens);
         member.spawn("the sockets of Ingresses", serving.map_err(|error| Error::tls(&error))?);
     }

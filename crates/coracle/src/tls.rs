@@ -164,7 +164,7 @@ impl ServerCertificate {
             .allow_unauthenticated()
             .build()
             .map_err(|e| Error::tls(&e))?;
-        let mut config = rustls::ServerConfig::builder_with_provider(provider())
+        let mut config = rustls::ServerConfig::builder_with_provider(server_provider())
             .with_safe_default_protocol_versions()
             .map_err(|e| Error::tls(&e))?
             .with_client_cert_verifier(verifier)
@@ -213,12 +213,19 @@ pub(crate) fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::certificate)
 }
 
-/// The one provider of ciphers. Both sides exchange keys by X25519 where they can. The library's own first choice is secp384r1, on which a cluster with
-/// many short connections between members spent a sixth of its processor time.
+/// The provider of ciphers. As a client it offers X25519 first, because the library's first choice, secp384r1, is far slower.
 #[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+    Arc::new(provider)
+}
+
+/// The provider for servers, without secp384r1. A rustls server picks that group whenever both sides have it, and asks the client for a
+/// second hello. RFC 8446 (section 9.1) makes every client support secp256r1.
+pub(crate) fn server_provider() -> Arc<CryptoProvider> {
+    let mut provider = Arc::unwrap_or_clone(provider());
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
     Arc::new(provider)
 }
 
@@ -311,13 +318,37 @@ fn hexadecimal(bytes: &[u8]) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use rustls::pki_types::ServerName;
+    use rustls::{ClientConfig, HandshakeKind, ServerConfig};
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
     use super::*;
 
-    #[test]
-    fn keys_are_exchanged_by_the_curve_that_costs_least() {
+    /// Connects a client to a server, and returns the group of their key exchange and the course of their handshake.
+    pub(crate) async fn handshake(
+        client: Arc<ClientConfig>,
+        name: ServerName<'static>,
+        server: Arc<ServerConfig>,
+    ) -> (NamedGroup, HandshakeKind) {
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let (connecting, accepting) =
+            (TlsConnector::from(client).connect(name, near), TlsAcceptor::from(server).accept(far));
+        let (_client, server) = tokio::try_join!(connecting, accepting).unwrap();
+        let (_, connection) = server.get_ref();
+        (connection.negotiated_key_exchange_group().unwrap().name(), connection.handshake_kind().unwrap())
+    }
+
+    #[tokio::test]
+    async fn keys_are_exchanged_by_the_curve_that_costs_least() {
         let groups: Vec<_> = provider().kx_groups.iter().map(|group| group.name()).collect();
         assert_eq!((groups.len(), groups[0]), (3, NamedGroup::X25519));
+        let authority = Authority::generate("coracle-ca").unwrap();
+        let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+        let client = client.with_root_certificates(authority.roots().unwrap()).with_no_client_auth();
+        let server = ServerCertificate::new(authority, &[]).unwrap().config().unwrap();
+        let agreed = handshake(Arc::new(client), "localhost".try_into().unwrap(), server).await;
+        assert_eq!(agreed, (NamedGroup::X25519, HandshakeKind::Full));
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl Credentials {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
             .build()
             .map_err(|e| Error::tls(&e))?;
-        let mut server = rustls::ServerConfig::builder_with_provider(provider())
+        let mut server = rustls::ServerConfig::builder_with_provider(tls::server_provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| Error::tls(&e))?
             .with_client_cert_verifier(verifier)
@@ -169,6 +169,14 @@ impl ResolvesClientCert for Shown {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn members_exchange_keys_by_x25519_in_one_round_trip() {
+        let authority = Authority::generate("coracle-peer-ca").unwrap();
+        let member = Credentials::new(MemberId(7), authority, tls::new_key().unwrap()).unwrap();
+        let agreed = tls::tests::handshake(member.client(BULK), server_name(member.id).unwrap(), member.server).await;
+        assert_eq!(agreed, (rustls::NamedGroup::X25519, rustls::HandshakeKind::Full));
+    }
 
     #[test]
     fn a_members_certificate_says_its_id_and_keeps_its_identity_when_it_is_signed_anew() {
