@@ -8,13 +8,10 @@ use std::sync::{Arc, OnceLock};
 use coracle_guest_contract::offers::Calls;
 use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig, Strategy};
 
-use crate::exit;
 use crate::guest::Guest;
+use crate::linker;
 use crate::permits::Permits;
-use crate::platform;
 use crate::slices::Slicing;
-use crate::sockets;
-use crate::surroundings;
 
 /// Core instances that one guest may consist of: a component of Rust's has four.
 const CORE_INSTANCES_EACH: u32 = 6;
@@ -145,24 +142,7 @@ impl Flavor {
             config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(instances)));
         }
         let engine = Engine::new(&config)?;
-        let mut modules = wasmtime::Linker::new(&engine);
-        wasmtime_wasi::p1::add_to_linker_async(&mut modules, |guest: &mut Guest| &mut guest.wasi)?;
-        modules.allow_shadowing(true);
-        sockets::wasi1::add_to_linker(&mut modules)?;
-        exit::add_wasi1_to_linker(&mut modules)?;
-        let mut components = wasmtime::component::Linker::new(&engine);
-        wasmtime_wasi::p2::add_to_linker_async(&mut components)?;
-        wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut components)?;
-        platform::link(&mut components)?;
-        sockets::add_wasi2_to_linker(&mut components)?;
-        surroundings::add_wasi2_to_linker(&mut components)?;
-        if is_concurrent {
-            wasmtime_wasi::p3::add_to_linker(&mut components)?;
-            wasmtime_wasi_http::p3::add_to_linker(&mut components)?;
-            sockets::add_wasi3_to_linker(&mut components)?;
-            surroundings::add_wasi3_to_linker(&mut components)?;
-            platform::link_concurrent(&mut components)?;
-        }
+        let (modules, components) = (linker::for_modules(&engine)?, linker::for_components(&engine, calls)?);
         let compatibility = compatibility(&engine);
         Ok(Self { engine, compiling, modules, components, compatibility })
     }

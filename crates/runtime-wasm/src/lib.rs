@@ -31,6 +31,7 @@ mod wakes;
 
 mod compiler;
 mod engine;
+mod linker;
 mod program;
 
 mod exchange;

@@ -72,7 +72,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     add_to_linker(linker, "0.3.0", "get-initial-cwd")
 }
 
-/// Replaces wasmtime's functions of the same version with ours.
+/// Links our functions. They replace wasmtime's functions of the same version, where the linker has those.
 fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -> wasmtime::Result<()> {
     linker.allow_shadowing(true);
     let mut environment = linker.instance(&format!("wasi:cli/environment@{version}"))?;

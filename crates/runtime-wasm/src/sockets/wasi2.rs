@@ -20,16 +20,13 @@ use wasmtime_wasi::p2::{DynPollable, Network, Pollable, SocketError, SocketResul
 use super::{Family, Fault, HasSockets, Lookup, LookupFault, Sockets, own};
 use crate::guest::Guest;
 
-/// Puts the pod's network in the place of the operating system's.
+/// Links the sockets of the pod's network.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    linker.allow_shadowing(true);
     tcp_bindings::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
     tcp_create_socket::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
     udp_bindings::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
     udp_create_socket::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
-    ip_name_lookup::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
-    linker.allow_shadowing(false);
-    Ok(())
+    ip_name_lookup::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)
 }
 
 impl network::Host for Sockets<'_> {

@@ -14,13 +14,10 @@ use wasmtime_wasi::p3::sockets::SocketError;
 use super::{Family, Fault, HasSockets, Lookup, LookupFault, Sockets, own};
 use crate::guest::Guest;
 
-/// Puts the pod's network in the place of the operating system's.
+/// Links the sockets of the pod's network.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    linker.allow_shadowing(true);
     types::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
-    ip_name_lookup::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)?;
-    linker.allow_shadowing(false);
-    Ok(())
+    ip_name_lookup::add_to_linker::<Guest, HasSockets>(linker, Guest::sockets)
 }
 
 impl types::Host for Sockets<'_> {

@@ -1,0 +1,86 @@
+//! The host functions that guests may import; `coracle_guest_contract::offers` names the interfaces.
+//!
+//! WASI is linked interface by interface, because wasmtime's complete sets include the operating system's sockets. No guest may reach those,
+//! and each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
+
+use coracle_guest_contract::offers::Calls;
+use wasmtime::Engine;
+use wasmtime::component::{HasData, Linker, ResourceTable};
+use wasmtime_wasi::cli::{WasiCli, WasiCliView as _};
+use wasmtime_wasi::clocks::{WasiClocks, WasiClocksView as _};
+use wasmtime_wasi::filesystem::{WasiFilesystem, WasiFilesystemView as _};
+use wasmtime_wasi::random::{WasiRandom, WasiRandomView as _};
+use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsView};
+use wasmtime_wasi::{WasiView as _, p1, p2, p3};
+
+use crate::guest::Guest;
+use crate::{exit, platform, sockets, surroundings};
+
+/// Tells the linker that the functions of `wasi:io` get the table of handles.
+struct HasTable;
+
+impl HasData for HasTable {
+    type Data<'a> = &'a mut ResourceTable;
+}
+
+/// The imports of core modules: WASI 0.1.
+pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<Guest>> {
+    let mut linker = wasmtime::Linker::new(engine);
+    p1::add_to_linker_async(&mut linker, |guest: &mut Guest| &mut guest.wasi)?;
+    linker.allow_shadowing(true);
+    sockets::wasi1::add_to_linker(&mut linker)?;
+    exit::add_wasi1_to_linker(&mut linker)?;
+    Ok(linker)
+}
+
+/// The imports of components: WASI 0.2, and WASI 0.3 on an engine for concurrent calls.
+pub(crate) fn for_components(engine: &Engine, calls: Calls) -> wasmtime::Result<Linker<Guest>> {
+    let mut linker = Linker::new(engine);
+    add_wasi2(&mut linker)?;
+    platform::link(&mut linker)?;
+    if calls == Calls::Concurrent {
+        add_wasi3(&mut linker)?;
+        platform::link_concurrent(&mut linker)?;
+    }
+    Ok(linker)
+}
+
+fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    use p2::bindings::sockets::{instance_network, network};
+    use p2::bindings::{cli, clocks, filesystem, io, random};
+
+    io::error::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
+    io::poll::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
+    io::streams::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
+    clocks::wall_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
+    clocks::monotonic_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
+    filesystem::types::add_to_linker::<_, WasiFilesystem>(linker, Guest::filesystem)?;
+    random::random::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    random::insecure::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    random::insecure_seed::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    cli::exit::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_input::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_output::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    // These two only make and drop the empty handle of a network.
+    instance_network::add_to_linker::<_, WasiSockets>(linker, WasiSocketsView::sockets)?;
+    network::add_to_linker::<_, WasiSockets>(linker, &network::LinkOptions::default(), WasiSocketsView::sockets)?;
+    sockets::add_wasi2_to_linker(linker)?;
+    surroundings::add_wasi2_to_linker(linker)?;
+    wasmtime_wasi_http::p2::add_only_http_to_linker_async(linker)
+}
+
+fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    p3::cli::add_to_linker(linker)?;
+    p3::clocks::add_to_linker(linker)?;
+    p3::filesystem::add_to_linker(linker)?;
+    p3::random::add_to_linker(linker)?;
+    sockets::add_wasi3_to_linker(linker)?;
+    surroundings::add_wasi3_to_linker(linker)?;
+    wasmtime_wasi_http::p3::add_to_linker(linker)
+}
