@@ -365,10 +365,9 @@ impl ClusterBuilder {
     pub async fn start(mut self) -> Result<Cluster, Error> {
         let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
         let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
-        // Both futures are large, and every caller would carry them on its stack.
-        let cluster = Box::pin(start::start(self)).await?;
+        let cluster = start::start(self).await?;
         for manifest in manifests {
-            if let Err(error) = Box::pin(cluster.apply(&manifest)).await {
+            if let Err(error) = cluster.apply(&manifest).await {
                 cluster.shutdown().await;
                 return Err(error);
             }

@@ -14,6 +14,7 @@ use coracle_base::Timestamp;
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -118,15 +119,17 @@ impl Cluster {
     }
 
     /// Starts the rest of a member after its brain: the node, the listener and node ports.
-    pub(crate) async fn complete(
+    pub(crate) fn complete(
         &self,
         id: MemberId,
         listener: Option<(TcpListener, SocketAddr)>,
-    ) -> ClusterResult<()> {
-        let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else { return Ok(()) };
-        let completed = self.start_rest(&mut member, listener).await;
-        self.members.write().expect(UNBROKEN).insert(id, member);
-        completed
+    ) -> BoxFuture<'_, ClusterResult<()>> {
+        Box::pin(async move {
+            let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else { return Ok(()) };
+            let completed = self.start_rest(&mut member, listener).await;
+            self.members.write().expect(UNBROKEN).insert(id, member);
+            completed
+        })
     }
 
     async fn start_rest(&self, member: &mut Member, listener: Option<(TcpListener, SocketAddr)>) -> ClusterResult<()> {

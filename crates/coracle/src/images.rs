@@ -123,7 +123,8 @@ mod wasm {
                 if self.is_built_in(name) {
                     return Err(built_in(name));
                 }
-                let loaded = docker.load(name, archive).await.map(docker_record).map_err(Status::bad_request)?;
+                let loaded =
+                    docker.load(name, Box::pin(archive)).await.map(docker_record).map_err(Status::bad_request)?;
                 for runtime in self.all() {
                     // Nodes look for WebAssembly first, and the name is another image's now.
                     runtime.remove(name).map_err(|error| refused(&error))?;

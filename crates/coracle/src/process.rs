@@ -16,6 +16,7 @@ use coracle_network::DataPlane;
 use coracle_network::services::OpenPorts;
 use coracle_raft::MemberId;
 use coracle_store::{Applied, Refused, Transaction, View};
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -302,8 +303,10 @@ impl Process {
     }
 
     /// The same for a request that must end in a whole response: those of nodes.
-    pub(crate) async fn respond(&self, request: Request) -> Response {
-        Self::whole(self.answer(request, None).await)
+    ///
+    /// The box keeps the request's large future out of each caller, an embedding program included.
+    pub(crate) fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
+        Box::pin(async move { Self::whole(self.answer(request, None).await) })
     }
 
     /// The same for a request of the control plane: its transactions count in the term of its lead only.

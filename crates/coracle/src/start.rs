@@ -14,6 +14,7 @@ use coracle_engine::MemberRecord;
 use coracle_network::host_network::Hands;
 use coracle_raft::MemberId;
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -51,75 +52,79 @@ const VIRTUAL_START: Timestamp = Timestamp::from_secs(1_767_225_600);
 type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
 
 /// Starts a cluster; see [`ClusterBuilder::start`].
-pub(crate) async fn start(mut options: ClusterBuilder) -> Result<Cluster, Error> {
-    check(&options)?;
-    let audit = options.audit.as_ref().map(AuditLog::start).transpose()?.map(Arc::new);
-    let mut listeners = listen(&options).await?;
-    let opened = options.data_dir.as_deref().map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
-    let directory = opened.transpose()?;
-    let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
-    let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);
-    let seat = take_seat(&options, directory.as_ref(), life, address).await?;
-    if let Some(directory) = &directory {
-        let first = seat.as_ref().map_or(MemberId(1), |seat| seat.id);
-        // A member that joined just now has its log already.
-        let life = if seat.as_ref().is_some_and(|seat| seat.joined) { Life::Known } else { life };
-        for id in (first.0..first.0 + options.members_or_one()).map(MemberId) {
-            coracle_disk::prepare(&directory.of_member(id, options.members_or_one()), id, life)?;
+///
+/// Without the box, each embedding program and each test program would compile the whole start again.
+pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cluster, Error>> {
+    Box::pin(async move {
+        check(&options)?;
+        let audit = options.audit.as_ref().map(AuditLog::start).transpose()?.map(Arc::new);
+        let mut listeners = listen(&options).await?;
+        let opened = options.data_dir.as_deref().map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
+        let directory = opened.transpose()?;
+        let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
+        let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);
+        let seat = take_seat(&options, directory.as_ref(), life, address).await?;
+        if let Some(directory) = &directory {
+            let first = seat.as_ref().map_or(MemberId(1), |seat| seat.id);
+            // A member that joined just now has its log already.
+            let life = if seat.as_ref().is_some_and(|seat| seat.joined) { Life::Known } else { life };
+            for id in (first.0..first.0 + options.members_or_one()).map(MemberId) {
+                coracle_disk::prepare(&directory.of_member(id, options.members_or_one()), id, life)?;
+            }
         }
-    }
-    if let Some(seat) = &seat
-        && let Some(listener) = listeners.remove(&MemberId(1))
-    {
-        listeners.insert(seat.id, listener);
-    }
-    let identity = match &directory {
-        Some(directory) => Identity::kept_in(directory, options.pod_range)?,
-        None => Identity::generate(options.pod_range)?,
-    };
-    options.follow_pod_range(identity.pod_range).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
-    let clock = match options.clock {
-        ClusterClock::System => Clock::system(),
-        ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
-    };
-    let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
-    let addresses = listeners.iter().map(|(id, (_, address))| (*id, *address)).collect();
-    #[cfg(target_os = "linux")]
-    let hands = {
-        #[cfg(feature = "docker")]
-        let helpers = docker::helpers(&options, &identity);
-        #[cfg(not(feature = "docker"))]
-        let helpers = None;
-        Arc::new(Hands::new(helpers))
-    };
-    let (orders, taken) = mpsc::channel(ORDERS_MAX);
-    let site = Arc::new(Site {
+        if let Some(seat) = &seat
+            && let Some(listener) = listeners.remove(&MemberId(1))
+        {
+            listeners.insert(seat.id, listener);
+        }
+        let identity = match &directory {
+            Some(directory) => Identity::kept_in(directory, options.pod_range)?,
+            None => Identity::generate(options.pod_range)?,
+        };
+        options.follow_pod_range(identity.pod_range).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        let clock = match options.clock {
+            ClusterClock::System => Clock::system(),
+            ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
+        };
+        let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
+        let addresses = listeners.iter().map(|(id, (_, address))| (*id, *address)).collect();
         #[cfg(target_os = "linux")]
-        hands,
-        settings: options,
-        identity: Arc::new(identity),
-        directory,
-        clock,
-        rng: Mutex::new(rng),
-        peers: Arc::default(),
-        nodes: Arc::default(),
-        images: Arc::default(),
-        logs: Arc::default(),
-        traffic: Arc::default(),
-        open_ports: Arc::default(),
-        disks: Mutex::default(),
-        addresses: RwLock::new(addresses),
-        seat,
-        shutdown: CancellationToken::new(),
-        audit,
-        failure: Arc::default(),
-        orders: (orders, tokio::sync::Mutex::new(taken)),
-    });
-    if let Some(directory) = &site.settings.data_dir {
-        site.logs.keep_in(&directory.join("logs"))?;
-    }
-    site.connect(address)?;
-    start_members(site, listeners).await
+        let hands = {
+            #[cfg(feature = "docker")]
+            let helpers = docker::helpers(&options, &identity);
+            #[cfg(not(feature = "docker"))]
+            let helpers = None;
+            Arc::new(Hands::new(helpers))
+        };
+        let (orders, taken) = mpsc::channel(ORDERS_MAX);
+        let site = Arc::new(Site {
+            #[cfg(target_os = "linux")]
+            hands,
+            settings: options,
+            identity: Arc::new(identity),
+            directory,
+            clock,
+            rng: Mutex::new(rng),
+            peers: Arc::default(),
+            nodes: Arc::default(),
+            images: Arc::default(),
+            logs: Arc::default(),
+            traffic: Arc::default(),
+            open_ports: Arc::default(),
+            disks: Mutex::default(),
+            addresses: RwLock::new(addresses),
+            seat,
+            shutdown: CancellationToken::new(),
+            audit,
+            failure: Arc::default(),
+            orders: (orders, tokio::sync::Mutex::new(taken)),
+        });
+        if let Some(directory) = &site.settings.data_dir {
+            site.logs.keep_in(&directory.join("logs"))?;
+        }
+        site.connect(address)?;
+        start_members(site, listeners).await
+    })
 }
 
 /// Starts the members of a process: first their brains, and their other parts once the cluster can be used.

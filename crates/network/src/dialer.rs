@@ -12,6 +12,7 @@ use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_node::runtime::{ByteStream, Destination, OpenError, Runtime, StreamSpec};
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -177,33 +178,39 @@ pub(crate) async fn dial_meant(plane: &Arc<DataPlane>, meant: &Meant) -> Result<
 /// # Errors
 ///
 /// When nothing has the name or the address, a policy forbids the connection, or the other end refuses it.
-pub async fn dial_from_pod(plane: &Arc<DataPlane>, from: &Uid, to: &Destination) -> Result<ByteStream, OpenError> {
-    let view = plane.view();
-    let port = to.port;
-    let end = End::Pod(from.clone());
-    let service_via = |service, via| {
-        let (from, peer) = (end.clone(), from.to_string());
-        ServicePort { service, port, protocol: Protocol::Tcp, peer, via, from }
-    };
-    let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
-    match meaning(&view, from, &to.host) {
-        Name::Address(address) if address.is_loopback() => own_port(plane, &view, from, port).await,
-        Name::Address(address) => match endpoints::service_at(&view, address) {
-            Some(key) => dial_service(plane, service(key)).await,
-            None => match endpoints::service_outside(&plane.addresses, &view, address, port, Protocol::Tcp) {
-                Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
-                None => dial_address(plane, &end, (address, port).into(), Protocol::Tcp, source(plane, &end)).await,
+pub fn dial_from_pod<'a>(
+    plane: &'a Arc<DataPlane>,
+    from: &'a Uid,
+    to: &'a Destination,
+) -> BoxFuture<'a, Result<ByteStream, OpenError>> {
+    Box::pin(async move {
+        let view = plane.view();
+        let port = to.port;
+        let end = End::Pod(from.clone());
+        let service_via = |service, via| {
+            let (from, peer) = (end.clone(), from.to_string());
+            ServicePort { service, port, protocol: Protocol::Tcp, peer, via, from }
+        };
+        let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
+        match meaning(&view, from, &to.host) {
+            Name::Address(address) if address.is_loopback() => own_port(plane, &view, from, port).await,
+            Name::Address(address) => match endpoints::service_at(&view, address) {
+                Some(key) => dial_service(plane, service(key)).await,
+                None => match endpoints::service_outside(&plane.addresses, &view, address, port, Protocol::Tcp) {
+                    Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
+                    None => dial_address(plane, &end, (address, port).into(), Protocol::Tcp, source(plane, &end)).await,
+                },
             },
-        },
-        Name::Service(key) => dial_service(plane, service(key)).await,
-        Name::Endpoint(key, label) => {
-            let ready = endpoints::of_label(&view, &key, &label, port);
-            let endpoint = ready.into_iter().next().ok_or_else(|| no_such_host(&to.host))?;
-            open(plane, &end, &endpoint).await
+            Name::Service(key) => dial_service(plane, service(key)).await,
+            Name::Endpoint(key, label) => {
+                let ready = endpoints::of_label(&view, &key, &label, port);
+                let endpoint = ready.into_iter().next().ok_or_else(|| no_such_host(&to.host))?;
+                open(plane, &end, &endpoint).await
+            }
+            Name::Outside(name) => outside(plane, &end, &name, port).await,
+            Name::Unknown => Err(no_such_host(&to.host)),
         }
-        Name::Outside(name) => outside(plane, &end, &name, port).await,
-        Name::Unknown => Err(no_such_host(&to.host)),
-    }
+    })
 }
 
 /// A connection to a port of a service. When the endpoint ends before it begins the request, another takes over.

@@ -13,6 +13,7 @@ use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
 use coracle_node::runtime::ByteStream;
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -113,47 +114,49 @@ impl Client {
     /// # Errors
     ///
     /// Why no answer came, or that its body has more than `bytes_max` bytes.
-    pub async fn fetch(
-        &self,
-        plane: &Arc<DataPlane>,
-        server: &Server,
+    pub fn fetch<'a>(
+        &'a self,
+        plane: &'a Arc<DataPlane>,
+        server: &'a Server,
         mut request: Request<Bytes>,
         bytes_max: usize,
-    ) -> Result<coracle_api::Response, String> {
-        let host = HeaderValue::from_str(&server.endpoint.authority()).map_err(|error| error.to_string())?;
-        request.headers_mut().insert(header::HOST, host);
-        let routes = routes(&plane.view(), &server.endpoint);
-        let request = &request;
-        let send = |mut connection: Connection| async move {
-            connection.sender.ready().await?;
-            let response = connection.sender.send_request(request.clone().map(Body::from)).await?;
-            Ok::<_, hyper::Error>((connection, response))
-        };
-        // A server may close an idle connection at any moment, so a failure there says nothing about the server.
-        let reused = match self.take(server, &routes) {
-            Some(connection) => send(connection).await.ok(),
-            None => None,
-        };
-        let (connection, response) = match reused {
-            Some(answered) => answered,
-            None => send(self.open(plane, server, routes).await?).await.map_err(|error| error.to_string())?,
-        };
-        let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), bytes_max).collect().await.map_err(|error| {
-            if error.is::<LengthLimitError>() {
-                format!("the answer is larger than {bytes_max} bytes")
-            } else {
-                error.to_string()
+    ) -> BoxFuture<'a, Result<coracle_api::Response, String>> {
+        Box::pin(async move {
+            let host = HeaderValue::from_str(&server.endpoint.authority()).map_err(|error| error.to_string())?;
+            request.headers_mut().insert(header::HOST, host);
+            let routes = routes(&plane.view(), &server.endpoint);
+            let request = &request;
+            let send = |mut connection: Connection| async move {
+                connection.sender.ready().await?;
+                let response = connection.sender.send_request(request.clone().map(Body::from)).await?;
+                Ok::<_, hyper::Error>((connection, response))
+            };
+            // A server may close an idle connection at any moment, so a failure there says nothing about the server.
+            let reused = match self.take(server, &routes) {
+                Some(connection) => send(connection).await.ok(),
+                None => None,
+            };
+            let (connection, response) = match reused {
+                Some(answered) => answered,
+                None => send(self.open(plane, server, routes).await?).await.map_err(|error| error.to_string())?,
+            };
+            let status = response.status().as_u16();
+            let body = Limited::new(response.into_body(), bytes_max).collect().await.map_err(|error| {
+                if error.is::<LengthLimitError>() {
+                    format!("the answer is larger than {bytes_max} bytes")
+                } else {
+                    error.to_string()
+                }
+            })?;
+            if !scales_to_zero(plane, &server.endpoint) {
+                let mut idle = self.idle();
+                if idle.len() == IDLE_MAX {
+                    idle.remove(0);
+                }
+                idle.push(connection);
             }
-        })?;
-        if !scales_to_zero(plane, &server.endpoint) {
-            let mut idle = self.idle();
-            if idle.len() == IDLE_MAX {
-                idle.remove(0);
-            }
-            idle.push(connection);
-        }
-        Ok(coracle_api::Response::json(status, body.to_bytes()))
+            Ok(coracle_api::Response::json(status, body.to_bytes()))
+        })
     }
 
     /// Passes a client's request on to an aggregated API server as `user`, and streams the answer back.
@@ -161,35 +164,37 @@ impl Client {
     /// # Errors
     ///
     /// 503 when the server cannot be reached, 502 when it redirects: the client would take its credentials elsewhere.
-    pub async fn pass_on(
-        &self,
-        plane: &Arc<DataPlane>,
-        server: &Server,
-        (user, address): (&UserInfo, Option<std::net::IpAddr>),
-        (parts, body): (&Parts, Bytes),
+    pub fn pass_on<'a>(
+        &'a self,
+        plane: &'a Arc<DataPlane>,
+        server: &'a Server,
+        (user, address): (&'a UserInfo, Option<std::net::IpAddr>),
+        (parts, body): (&'a Parts, Bytes),
         place: Place,
-    ) -> Result<Response<Body>, Status> {
-        let (protocol, upgrade) =
-            proxy::upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned()).unzip();
-        let host = server.endpoint.authority();
-        let mut request = proxy::request(parts, parts.uri.path(), &host, protocol.as_ref(), body.into())?;
-        proxy::tell_client(request.headers_mut(), address);
-        name_user(request.headers_mut(), user)
-            .map_err(|_| Status::bad_request("the name, groups or extras of the user do not fit into headers"))?;
-        let answering = async {
-            let stream = self.connect(plane, server).await.map_err(|why| proxy::unreachable(&why))?;
-            proxy::send(stream.compat(), request).await
-        };
-        let late = |_| proxy::unreachable("context deadline exceeded");
-        let response = tokio::time::timeout(ANSWER_WAIT, answering).await.map_err(late)??;
-        if response.status().is_redirection() && response.headers().contains_key(header::LOCATION) {
-            return Err(Status::failure(
-                502,
-                None,
-                "the backend attempted to redirect this request, which is not permitted",
-            ));
-        }
-        proxy::relay(plane, response, upgrade, place)
+    ) -> BoxFuture<'a, Result<Response<Body>, Status>> {
+        Box::pin(async move {
+            let (protocol, upgrade) =
+                proxy::upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned()).unzip();
+            let host = server.endpoint.authority();
+            let mut request = proxy::request(parts, parts.uri.path(), &host, protocol.as_ref(), body.into())?;
+            proxy::tell_client(request.headers_mut(), address);
+            name_user(request.headers_mut(), user)
+                .map_err(|_| Status::bad_request("the name, groups or extras of the user do not fit into headers"))?;
+            let answering = async {
+                let stream = self.connect(plane, server).await.map_err(|why| proxy::unreachable(&why))?;
+                proxy::send(stream.compat(), request).await
+            };
+            let late = |_| proxy::unreachable("context deadline exceeded");
+            let response = tokio::time::timeout(ANSWER_WAIT, answering).await.map_err(late)??;
+            if response.status().is_redirection() && response.headers().contains_key(header::LOCATION) {
+                return Err(Status::failure(
+                    502,
+                    None,
+                    "the backend attempted to redirect this request, which is not permitted",
+                ));
+            }
+            proxy::relay(plane, response, upgrade, place)
+        })
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -53,10 +54,12 @@ const CONDITION: &str = "coracle.dev/HostNetwork";
 struct Refusal(&'static str, String);
 
 /// Holds the host's network until the member stops. Where it cannot be had, a condition of the node says why, and it is tried again.
-pub async fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) {
-    let unfenced = Unfenced::new(&plane);
-    let mut host = HostNetwork { plane, hands, known: BTreeMap::new(), told: None, logged: None, unfenced };
-    host.run().await;
+pub fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let unfenced = Unfenced::new(&plane);
+        let mut host = HostNetwork { plane, hands, known: BTreeMap::new(), told: None, logged: None, unfenced };
+        host.run().await;
+    })
 }
 
 /// Runs on a member that has containers but leaves the host's network alone. Reports unenforced NetworkPolicies in Events until

@@ -12,6 +12,7 @@ use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
 use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 use serde_json::{Value, json};
@@ -77,7 +78,7 @@ pub fn serve(
     options: IngressOptions,
     tls: IngressTls,
     opens: Opens,
-) -> Result<impl Future<Output = ()> + Send, rustls::Error> {
+) -> Result<BoxFuture<'static, ()>, rustls::Error> {
     let certificates = Arc::new(Certificates::new(tls));
     let mut config = rustls::ServerConfig::builder_with_provider(certificates.provider())
         .with_safe_default_protocol_versions()?
@@ -97,7 +98,7 @@ pub fn serve(
         unreadable: BTreeMap::new(),
         reporter,
     };
-    Ok(ingress.run())
+    Ok(Box::pin(ingress.run()))
 }
 
 struct Ingresses {

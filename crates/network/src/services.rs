@@ -9,6 +9,7 @@ use coracle_api::ObjectKey;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::SERVICES;
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::DropGuard;
@@ -37,13 +38,8 @@ const COMPONENT: &str = "coracle-node-ports";
 const PORTS_MAX: usize = 8_192;
 
 /// Opens the ports of Services on an address of this machine, and serves them until the member stops.
-pub fn serve(
-    plane: Arc<DataPlane>,
-    address: IpAddr,
-    opens: Opens,
-    open: Arc<OpenPorts>,
-) -> impl Future<Output = ()> + Send {
-    Ports::new(plane, address, opens, open).run()
+pub fn serve(plane: Arc<DataPlane>, address: IpAddr, opens: Opens, open: Arc<OpenPorts>) -> BoxFuture<'static, ()> {
+    Box::pin(Ports::new(plane, address, opens, open).run())
 }
 
 /// The ports of this machine that the members of a process hold for Services. A connection cannot tell them from the ports of other programs.

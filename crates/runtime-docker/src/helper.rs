@@ -8,6 +8,7 @@ use bollard::Docker;
 use bollard::container::{AttachContainerResults, LogOutput};
 use coracle_node::runtime::ByteStream;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
@@ -41,10 +42,12 @@ pub struct HelperOptions {
 /// # Errors
 ///
 /// The reason why the helper did not start.
-pub async fn start_helper(options: HelperOptions) -> Result<ByteStream, String> {
-    // In a task, which does not stop half-way when the caller is cancelled.
-    let starting = tokio::spawn(async move { start(&options).await });
-    starting.await.unwrap_or_else(|error| Err(format!("the start of a helper failed: {error}")))
+pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStream, String>> {
+    Box::pin(async move {
+        // In a task, which does not stop half-way when the caller is cancelled.
+        let starting = tokio::spawn(async move { start(&options).await });
+        starting.await.unwrap_or_else(|error| Err(format!("the start of a helper failed: {error}")))
+    })
 }
 
 async fn start(options: &HelperOptions) -> Result<ByteStream, String> {

@@ -13,6 +13,7 @@ use bollard::Docker;
 use bollard::query_parameters::InspectContainerOptions;
 use coracle_api::Uid;
 use coracle_node::runtime::Sandbox;
+use futures_util::future::BoxFuture;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::engine::sentence;
@@ -146,11 +147,13 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// The pod has no network, or this process cannot enter it: it takes root, and the Engine's own machine.
-    pub async fn network_of(&self, sandbox: &Sandbox) -> Result<PodNetwork, String> {
-        let docker = self.shared().engine.awaited().await?;
-        let _permit = self.shared().changes.acquire().await.map_err(|_| "the node is stopping")?;
-        PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone()).running_sandbox(&docker, sandbox).await?;
-        network(self.shared(), &sandbox.pod).await
+    pub fn network_of<'a>(&'a self, sandbox: &'a Sandbox) -> BoxFuture<'a, Result<PodNetwork, String>> {
+        Box::pin(async move {
+            let docker = self.shared().engine.awaited().await?;
+            let _permit = self.shared().changes.acquire().await.map_err(|_| "the node is stopping")?;
+            PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone()).running_sandbox(&docker, sandbox).await?;
+            network(self.shared(), &sandbox.pod).await
+        })
     }
 
     /// Where a volume of a pod is.
@@ -158,19 +161,23 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// Why it is nowhere on this machine.
-    pub async fn volume_of(&self, sandbox: &Sandbox, volume: &str) -> Result<PodVolume, String> {
-        let places = crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox).await?;
-        let place = places.get(volume).ok_or_else(|| format!("volume {volume:?} is not there"))?;
-        let (path, read_only) = match place {
-            Place::Folder(path) | Place::Host(path) | Place::Shared { folder: path, .. } => (path.clone(), false),
-            Place::Given(path) => (path.clone(), true),
-            Place::Memory(memory) => {
-                let why = || {
-                    format!("volume {volume:?} is in memory, and Docker Engine keeps it where the node does not see it")
-                };
-                (memory.folder.clone().ok_or_else(why)?, false)
-            }
-        };
-        Ok(PodVolume { path, read_only })
+    pub fn volume_of<'a>(&'a self, sandbox: &'a Sandbox, volume: &'a str) -> BoxFuture<'a, Result<PodVolume, String>> {
+        Box::pin(async move {
+            let places = crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox).await?;
+            let place = places.get(volume).ok_or_else(|| format!("volume {volume:?} is not there"))?;
+            let (path, read_only) = match place {
+                Place::Folder(path) | Place::Host(path) | Place::Shared { folder: path, .. } => (path.clone(), false),
+                Place::Given(path) => (path.clone(), true),
+                Place::Memory(memory) => {
+                    let why = || {
+                        format!(
+                            "volume {volume:?} is in memory, and Docker Engine keeps it where the node does not see it"
+                        )
+                    };
+                    (memory.folder.clone().ok_or_else(why)?, false)
+                }
+            };
+            Ok(PodVolume { path, read_only })
+        })
     }
 }

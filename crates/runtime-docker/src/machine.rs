@@ -12,6 +12,7 @@ use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
 use bollard::query_parameters::{AttachContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions};
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 
 use crate::engine::{Engine, is_conflict, is_missing, sentence};
 use crate::{images, labels, pod, sandbox_image, watch};
@@ -169,9 +170,11 @@ pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> R
 /// # Errors
 ///
 /// Why the Engine at this socket is of no help, or why something stays, as a sentence.
-pub async fn remove_files(socket: PathBuf, folder: PathBuf) -> Result<(), String> {
-    let (docker, _) = Engine::new(socket).connect().await?;
-    remove(&docker, ABANDONED, folder).await
+pub fn remove_files(socket: PathBuf, folder: PathBuf) -> BoxFuture<'static, Result<(), String>> {
+    Box::pin(async move {
+        let (docker, _) = Engine::new(socket).connect().await?;
+        remove(&docker, ABANDONED, folder).await
+    })
 }
 
 /// Whether this process may give files to any group.

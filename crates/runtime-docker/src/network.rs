@@ -8,6 +8,7 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
 use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptions};
+use futures_util::future::BoxFuture;
 
 use crate::engine::{Engine, is_missing, sentence};
 use crate::options::DockerOptions;
@@ -71,25 +72,24 @@ async fn holder(docker: &Docker, range: &str) -> Option<String> {
 
 /// Creates the node's network with the first of these ranges that is free on the Engine, so that clusters do not collide. `None` if the
 /// Engine is absent or no range is free. The network is the node's from then on.
-pub async fn reserve(
-    mut options: DockerOptions,
-    ranges: impl IntoIterator<Item = (Ipv4Addr, u8)>,
-) -> Option<(Ipv4Addr, u8)> {
-    let engine = Engine::new(options.socket.clone());
-    let (docker, _) = tokio::time::timeout(RESERVE_WAIT, engine.connect()).await.ok()?.ok()?;
-    for range in ranges.into_iter().take(RANGES_MAX) {
-        options.pod_range = range;
-        let made = tokio::time::timeout(RESERVE_WAIT, docker.create_network(request(&options))).await.ok()?;
-        match made {
-            Ok(_) => return Some(range),
-            Err(Error::DockerResponseServerError { message, .. }) if message.contains("overlap") => {}
-            Err(error) => {
-                tracing::debug!(error = sentence(&error), "no range is reserved");
-                return None;
+pub fn reserve(mut options: DockerOptions, ranges: Vec<(Ipv4Addr, u8)>) -> BoxFuture<'static, Option<(Ipv4Addr, u8)>> {
+    Box::pin(async move {
+        let engine = Engine::new(options.socket.clone());
+        let (docker, _) = tokio::time::timeout(RESERVE_WAIT, engine.connect()).await.ok()?.ok()?;
+        for range in ranges.into_iter().take(RANGES_MAX) {
+            options.pod_range = range;
+            let made = tokio::time::timeout(RESERVE_WAIT, docker.create_network(request(&options))).await.ok()?;
+            match made {
+                Ok(_) => return Some(range),
+                Err(Error::DockerResponseServerError { message, .. }) if message.contains("overlap") => {}
+                Err(error) => {
+                    tracing::debug!(error = sentence(&error), "no range is reserved");
+                    return None;
+                }
             }
         }
-    }
-    None
+        None
+    })
 }
 
 fn request(options: &DockerOptions) -> NetworkCreateRequest {

@@ -20,8 +20,8 @@ use coracle_node::runtime::{
     ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec,
     StorageUse, StreamSpec,
 };
-use futures_util::Stream;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::BoxStream;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
@@ -101,11 +101,13 @@ impl DockerRuntime {
     }
 
     /// Answers a pull from the Engine's store. Returns whether the store has an image that needs no registry.
-    pub async fn give_present(&self, pull: PullId, name: &str, policy: PullPolicy) -> bool {
-        let Ok(docker) = self.shared.engine.client() else { return false };
-        let Some(found) = images::present(&docker, name, policy).await else { return false };
-        self.shared.tell(RuntimeEvent::ImageReady { pull, image: name.to_owned(), result: Ok(found) });
-        true
+    pub fn give_present<'a>(&'a self, pull: PullId, name: &'a str, policy: PullPolicy) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Ok(docker) = self.shared.engine.client() else { return false };
+            let Some(found) = images::present(&docker, name, policy).await else { return false };
+            self.shared.tell(RuntimeEvent::ImageReady { pull, image: name.to_owned(), result: Ok(found) });
+            true
+        })
     }
 
     /// The images of the Engine's store, but for that of sandboxes.
@@ -113,8 +115,8 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// The Engine is absent or returns an error.
-    pub async fn images(&self) -> Result<Vec<DockerImage>, String> {
-        images::list(&self.shared.engine.client()?).await
+    pub fn images(&self) -> BoxFuture<'_, Result<Vec<DockerImage>, String>> {
+        Box::pin(async move { images::list(&self.shared.engine.client()?).await })
     }
 
     /// Gives the Engine an archive of images, as `docker save` writes it, and its image this name.
@@ -122,12 +124,12 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// The Engine is absent or refuses the archive.
-    pub async fn load(
-        &self,
-        name: &str,
-        archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
-    ) -> Result<DockerImage, String> {
-        images::load(&self.shared.engine.client()?, name, archive).await
+    pub fn load<'a>(
+        &'a self,
+        name: &'a str,
+        archive: BoxStream<'static, std::io::Result<Bytes>>,
+    ) -> BoxFuture<'a, Result<DockerImage, String>> {
+        Box::pin(async move { images::load(&self.shared.engine.client()?, name, archive).await })
     }
 
     /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is left. Containers are asked to end, and

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::{ImageError, ImageInfo, Login};
+use futures_util::future::BoxFuture;
 use oci_client::Reference;
 use oci_client::manifest::{OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};
 use tempfile::NamedTempFile;
@@ -84,38 +85,41 @@ impl Fetcher {
     /// # Errors
     ///
     /// When no registry has the image or lets a user in, when the image is not for a Wasm runtime, or when the disk fails.
-    pub async fn fetch(
-        &self,
-        store: &Arc<ImageStore>,
-        name: &str,
-        canonical: &str,
-        logins: &[Login],
-    ) -> Result<(Image, ImageInfo), ImageError> {
-        let asked = Instant::now();
-        let failed = ImageError::Pull;
-        let _permit = self.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
-        let began = Instant::now();
-        let found = self.resolve(name, canonical, logins).await?;
-        let refused = |refusal: Refusal| match refusal.kind {
-            Some(kind) => ImageError::OtherKind(kind, format!("cannot run image {name:?}: {}", refusal.why)),
-            None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.why)),
-        };
-        let image = match self.contents(store, &found).await {
-            Ok(fetched) => {
-                let (store, name, canonical) = (Arc::clone(store), name.to_owned(), canonical.to_owned());
-                let kept = tokio::task::spawn_blocking(move || store.keep(&name, &canonical, fetched)).await;
-                kept.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(super::error::chain(&error)))?
-            }
-            Err(Stopped::Refused(refusal)) => return Err(refused(refusal)),
-            Err(Stopped::Failed(why)) => return Err(failed(why)),
-        };
-        let info = ImageInfo {
-            present: false,
-            pull_millis: millis(began.elapsed()),
-            waited_millis: millis(asked.elapsed()),
-            ..ImageInfo::present(image.id(canonical), image.size)
-        };
-        Ok((image, info))
+    pub fn fetch<'a>(
+        &'a self,
+        store: &'a Arc<ImageStore>,
+        name: &'a str,
+        canonical: &'a str,
+        logins: &'a [Login],
+    ) -> BoxFuture<'a, Result<(Image, ImageInfo), ImageError>> {
+        Box::pin(async move {
+            let asked = Instant::now();
+            let failed = ImageError::Pull;
+            let _permit = self.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
+            let began = Instant::now();
+            let found = self.resolve(name, canonical, logins).await?;
+            let refused = |refusal: Refusal| match refusal.kind {
+                Some(kind) => ImageError::OtherKind(kind, format!("cannot run image {name:?}: {}", refusal.why)),
+                None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.why)),
+            };
+            let image = match self.contents(store, &found).await {
+                Ok(fetched) => {
+                    let (store, name, canonical) = (Arc::clone(store), name.to_owned(), canonical.to_owned());
+                    let kept = tokio::task::spawn_blocking(move || store.keep(&name, &canonical, fetched)).await;
+                    kept.map_err(|error| failed(error.to_string()))?
+                        .map_err(|error| failed(super::error::chain(&error)))?
+                }
+                Err(Stopped::Refused(refusal)) => return Err(refused(refusal)),
+                Err(Stopped::Failed(why)) => return Err(failed(why)),
+            };
+            let info = ImageInfo {
+                present: false,
+                pull_millis: millis(began.elapsed()),
+                waited_millis: millis(asked.elapsed()),
+                ..ImageInfo::present(image.id(canonical), image.size)
+            };
+            Ok((image, info))
+        })
     }
 
     /// Makes `folder` with the files of an image, for an image volume. The folder appears whole or not at all; the store is not involved.
@@ -123,12 +127,19 @@ impl Fetcher {
     /// # Errors
     ///
     /// When no registry gives the image, a layer is damaged or beyond the bounds, or the disk fails.
-    pub async fn unpack(&self, name: &str, logins: &[Login], folder: PathBuf) -> Result<(), ImageError> {
-        let canonical = canonical_image_name(name).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
-        let _permit = self.permits.acquire().await.map_err(|error| ImageError::Pull(error.to_string()))?;
-        let found = self.resolve(name, &canonical, logins).await?;
-        let unpacked = self.unpack_layers(&found, folder).await;
-        unpacked.map_err(|(Stopped::Failed(why) | Stopped::Refused(Refusal { why, .. }))| ImageError::Pull(why))
+    pub fn unpack<'a>(
+        &'a self,
+        name: &'a str,
+        logins: &'a [Login],
+        folder: PathBuf,
+    ) -> BoxFuture<'a, Result<(), ImageError>> {
+        Box::pin(async move {
+            let canonical = canonical_image_name(name).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+            let _permit = self.permits.acquire().await.map_err(|error| ImageError::Pull(error.to_string()))?;
+            let found = self.resolve(name, &canonical, logins).await?;
+            let unpacked = self.unpack_layers(&found, folder).await;
+            unpacked.map_err(|(Stopped::Failed(why) | Stopped::Refused(Refusal { why, .. }))| ImageError::Pull(why))
+        })
     }
 
     async fn unpack_layers(&self, found: &Found<'_>, folder: PathBuf) -> Result<(), Stopped> {

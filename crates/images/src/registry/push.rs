@@ -4,6 +4,7 @@ use bytes::Bytes;
 use coracle_base::Timestamp;
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::Login;
+use futures_util::future::BoxFuture;
 use oci_client::client::{Config, ImageLayer};
 use oci_client::manifest::OciImageManifest;
 use oci_client::{Reference, RegistryOperation};
@@ -34,53 +35,56 @@ pub struct PushError {
 /// # Errors
 ///
 /// When the name is invalid, the bytes are no WebAssembly, or the registry does not take them.
-pub async fn push(
-    registries: &Registries,
-    logins: &[Login],
-    name: &str,
-    bytes: &[u8],
+pub fn push<'a>(
+    registries: &'a Registries,
+    logins: &'a [Login],
+    name: &'a str,
+    bytes: &'a [u8],
     created: Timestamp,
-) -> Result<String, PushError> {
-    let failed = |why: String| PushError { name: name.to_owned(), why };
-    let canonical = canonical_image_name(name).map_err(|why| failed(why.to_owned()))?;
-    let reference: Reference = canonical.parse().map_err(|error: oci_client::ParseError| failed(error.to_string()))?;
-    if reference.digest().is_some() {
-        return Err(failed("a name with a digest cannot be pushed to".into()));
-    }
-    let binary = to_binary(bytes).map_err(|why| failed(format!("it is not WebAssembly: {why}")))?;
-    let config = config(&binary, created).map_err(&failed)?;
-    let http = registries.mirrors.get(reference.registry()).and_then(|mirror| {
-        let own = mirror.endpoints.iter().find(|endpoint| endpoint.host == reference.registry());
-        own.map(|endpoint| endpoint.http)
-    });
-    let host = reference.registry().to_owned();
-    let endpoint = Endpoint { http: http.unwrap_or_else(|| is_loopback(&host)), host };
-    let layer = ImageLayer::new(Bytes::from(binary), LAYER.to_owned(), None);
-    let config = Config::new(Bytes::from(config), CONFIG.to_owned(), None);
-    let mut manifest = OciImageManifest::build(std::slice::from_ref(&layer), &config, None);
-    manifest.media_type = Some(MANIFEST.to_owned());
-    let named = digest(&serde_json::to_vec(&manifest).map_err(|error| failed(error.to_string()))?);
-    let mut refused = None;
-    for user in registries.users(&endpoint, logins) {
-        let client = registries.client(&endpoint).map_err(&failed)?;
-        let pushed = async {
-            let user = registries.admit(&endpoint, &reference, "push,pull", user).await?;
-            let of = |error| Failure::of(&error);
-            client.auth(&reference, &user, RegistryOperation::Push).await.map_err(of)?;
-            let (layers, config, manifest) = (std::slice::from_ref(&layer), config.clone(), manifest.clone());
-            client.push(&reference, layers, config, &user, Some(manifest)).await.map_err(of)?;
-            Ok::<_, Failure>(user)
-        };
-        match pushed.await {
-            Ok(user) => {
-                let found = client.fetch_manifest_digest(&reference, &user).await;
-                return Ok(found.unwrap_or(named));
-            }
-            Err(Failure::Denied(why)) => _ = refused.get_or_insert(why),
-            Err(Failure::Missing(why) | Failure::Broken(why)) => return Err(failed(why)),
+) -> BoxFuture<'a, Result<String, PushError>> {
+    Box::pin(async move {
+        let failed = |why: String| PushError { name: name.to_owned(), why };
+        let canonical = canonical_image_name(name).map_err(|why| failed(why.to_owned()))?;
+        let reference: Reference =
+            canonical.parse().map_err(|error: oci_client::ParseError| failed(error.to_string()))?;
+        if reference.digest().is_some() {
+            return Err(failed("a name with a digest cannot be pushed to".into()));
         }
-    }
-    Err(failed(format!("access denied: {}", refused.unwrap_or_default())))
+        let binary = to_binary(bytes).map_err(|why| failed(format!("it is not WebAssembly: {why}")))?;
+        let config = config(&binary, created).map_err(&failed)?;
+        let http = registries.mirrors.get(reference.registry()).and_then(|mirror| {
+            let own = mirror.endpoints.iter().find(|endpoint| endpoint.host == reference.registry());
+            own.map(|endpoint| endpoint.http)
+        });
+        let host = reference.registry().to_owned();
+        let endpoint = Endpoint { http: http.unwrap_or_else(|| is_loopback(&host)), host };
+        let layer = ImageLayer::new(Bytes::from(binary), LAYER.to_owned(), None);
+        let config = Config::new(Bytes::from(config), CONFIG.to_owned(), None);
+        let mut manifest = OciImageManifest::build(std::slice::from_ref(&layer), &config, None);
+        manifest.media_type = Some(MANIFEST.to_owned());
+        let named = digest(&serde_json::to_vec(&manifest).map_err(|error| failed(error.to_string()))?);
+        let mut refused = None;
+        for user in registries.users(&endpoint, logins) {
+            let client = registries.client(&endpoint).map_err(&failed)?;
+            let pushed = async {
+                let user = registries.admit(&endpoint, &reference, "push,pull", user).await?;
+                let of = |error| Failure::of(&error);
+                client.auth(&reference, &user, RegistryOperation::Push).await.map_err(of)?;
+                let (layers, config, manifest) = (std::slice::from_ref(&layer), config.clone(), manifest.clone());
+                client.push(&reference, layers, config, &user, Some(manifest)).await.map_err(of)?;
+                Ok::<_, Failure>(user)
+            };
+            match pushed.await {
+                Ok(user) => {
+                    let found = client.fetch_manifest_digest(&reference, &user).await;
+                    return Ok(found.unwrap_or(named));
+                }
+                Err(Failure::Denied(why)) => _ = refused.get_or_insert(why),
+                Err(Failure::Missing(why) | Failure::Broken(why)) => return Err(failed(why)),
+            }
+        }
+        Err(failed(format!("access denied: {}", refused.unwrap_or_default())))
+    })
 }
 
 /// The artifact's config: the program's kind and requirements.

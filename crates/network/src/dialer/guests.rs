@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_node::runtime::{ByteStream, OpenError};
+use futures_util::future::BoxFuture;
 
 use super::datagrams::dial_datagrams;
 use super::endpoints;
@@ -43,33 +44,35 @@ pub(super) fn is_reachable(address: IpAddr) -> bool {
 /// # Errors
 ///
 /// When a policy forbids it, or nothing takes datagrams there.
-pub async fn datagrams_from_pod(
-    plane: &Arc<DataPlane>,
-    from: &Uid,
+pub fn datagrams_from_pod<'a>(
+    plane: &'a Arc<DataPlane>,
+    from: &'a Uid,
     port: u16,
     to: SocketAddr,
-) -> Result<ByteStream, OpenError> {
-    let to = SocketAddr::new(plain(to.ip()), to.port());
-    let view = plane.view();
-    if to.ip().is_loopback() {
-        let own = PodPort::of(node_of(&view, from), from.clone(), to.port(), Protocol::Udp);
-        return dial_pod(plane, &own.inside()).await;
-    }
-    let end = End::Pod(from.clone());
-    let service = |service, via| {
-        let (from, peer) = (end.clone(), from.to_string());
-        Meant::Service(ServicePort { service, port: to.port(), protocol: Protocol::Udp, peer, via, from })
-    };
-    let meant = match endpoints::service_at(&view, to.ip()) {
-        Some(key) => service(key, Via::Inside(node_of(&view, from))),
-        None => match endpoints::service_outside(&plane.addresses, &view, to.ip(), to.port(), Protocol::Udp) {
-            Some(key) => service(key, Via::Anyhow),
-            None => Meant::Address(to, end.clone()),
-        },
-    };
-    let source = own_address(plane, &view, from).map(|address| SocketAddr::new(address, port));
-    drop(view);
-    Ok(dial_datagrams(plane, &meant, source).await?.0)
+) -> BoxFuture<'a, Result<ByteStream, OpenError>> {
+    Box::pin(async move {
+        let to = SocketAddr::new(plain(to.ip()), to.port());
+        let view = plane.view();
+        if to.ip().is_loopback() {
+            let own = PodPort::of(node_of(&view, from), from.clone(), to.port(), Protocol::Udp);
+            return dial_pod(plane, &own.inside()).await;
+        }
+        let end = End::Pod(from.clone());
+        let service = |service, via| {
+            let (from, peer) = (end.clone(), from.to_string());
+            Meant::Service(ServicePort { service, port: to.port(), protocol: Protocol::Udp, peer, via, from })
+        };
+        let meant = match endpoints::service_at(&view, to.ip()) {
+            Some(key) => service(key, Via::Inside(node_of(&view, from))),
+            None => match endpoints::service_outside(&plane.addresses, &view, to.ip(), to.port(), Protocol::Udp) {
+                Some(key) => service(key, Via::Anyhow),
+                None => Meant::Address(to, end.clone()),
+            },
+        };
+        let source = own_address(plane, &view, from).map(|address| SocketAddr::new(address, port));
+        drop(view);
+        Ok(dial_datagrams(plane, &meant, source).await?.0)
+    })
 }
 
 /// Resolves a name for a guest: to a Service's address, a headless Service's ready pods, or the reachable addresses of an outside name.

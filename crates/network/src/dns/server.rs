@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
@@ -55,13 +56,15 @@ impl Server {
     }
 
     /// Answers until the member stops.
-    pub async fn serve(self, plane: Arc<DataPlane>) {
-        let closed = plane.shutdown.clone();
-        let datagrams = serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
-        // Datagrams have a task of their own, so that none of them polls the listener.
-        let datagrams = tokio::spawn(datagrams);
-        serve_connections(plane, self.connections, closed).await;
-        let _ = datagrams.await;
+    pub fn serve(self, plane: Arc<DataPlane>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let closed = plane.shutdown.clone();
+            let datagrams = serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
+            // Datagrams have a task of their own, so that none of them polls the listener.
+            let datagrams = tokio::spawn(datagrams);
+            serve_connections(plane, self.connections, closed).await;
+            let _ = datagrams.await;
+        })
     }
 }
 

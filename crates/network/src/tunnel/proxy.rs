@@ -11,6 +11,7 @@ use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{ObjectKey, Reason, Status};
 use coracle_node::runtime::ByteStream;
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
@@ -87,28 +88,33 @@ pub fn is_proxy(path: &str) -> bool {
 /// # Errors
 ///
 /// When there is no such pod, Service or port, or nothing answers there.
-pub async fn respond(
-    plane: &Arc<DataPlane>,
+pub fn respond<'a>(
+    plane: &'a Arc<DataPlane>,
     target: Target,
-    parts: &Parts,
+    parts: &'a Parts,
     body: Body,
-) -> Result<Response<Body>, Status> {
-    let (own, rest) = split(parts.uri.path());
-    let upgrade = upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
-    // After another method a browser would ask there with GET, and without the body.
-    if rest.is_empty() && upgrade.is_none() && matches!(parts.method, Method::GET | Method::HEAD) {
-        return Ok(with_slash(&parts.uri));
-    }
-    let (stream, host) = dial(plane, &target).await?;
-    let mut request = request(parts, rest, &host, upgrade.as_ref().map(|(protocol, _)| protocol), body)?;
-    tell_client(request.headers_mut(), target.client);
-    links::ask_for_plain_pages(request.headers_mut());
-    let response =
-        if target.https { send(secure(stream).await?, request).await? } else { send(stream.compat(), request).await? };
-    let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.place)?;
-    let hosts = [&host, asked_host(parts).unwrap_or_default()];
-    relocate(response.headers_mut(), own, &hosts);
-    links::rewrite(response, |link| relocated(link, own, &hosts)).await
+) -> BoxFuture<'a, Result<Response<Body>, Status>> {
+    Box::pin(async move {
+        let (own, rest) = split(parts.uri.path());
+        let upgrade = upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
+        // After another method a browser would ask there with GET, and without the body.
+        if rest.is_empty() && upgrade.is_none() && matches!(parts.method, Method::GET | Method::HEAD) {
+            return Ok(with_slash(&parts.uri));
+        }
+        let (stream, host) = dial(plane, &target).await?;
+        let mut request = request(parts, rest, &host, upgrade.as_ref().map(|(protocol, _)| protocol), body)?;
+        tell_client(request.headers_mut(), target.client);
+        links::ask_for_plain_pages(request.headers_mut());
+        let response = if target.https {
+            send(secure(stream).await?, request).await?
+        } else {
+            send(stream.compat(), request).await?
+        };
+        let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.place)?;
+        let hosts = [&host, asked_host(parts).unwrap_or_default()];
+        relocate(response.headers_mut(), own, &hosts);
+        links::rewrite(response, |link| relocated(link, own, &hosts)).await
+    })
 }
 
 /// The target's answer as the client gets it. Where it switches protocols, the two connections are joined.

@@ -13,6 +13,7 @@ use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Reason, Status};
 use coracle_node::runtime::{ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize};
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use http::Response;
 use http::request::Parts;
@@ -106,31 +107,33 @@ struct Wanted {
 /// # Errors
 ///
 /// When the request is no upgrade, asks for a protocol that is not spoken here, or the runtime refuses the session.
-pub async fn respond(
+pub fn respond(
     target: Target,
     websocket: Option<WebSocketUpgrade>,
     parts: &Parts,
-) -> Result<Response<Body>, Status> {
-    let websocket = websocket.map(|upgrade| upgrade::agree(upgrade, &WEBSOCKET_PROTOCOLS)).transpose()?;
-    if websocket.is_none() && !parts.headers.contains_key(http::header::UPGRADE) {
-        return Err(Status::bad_request("Upgrade request required"));
-    }
-    let Target { plane, node, session, place } = target;
-    let wanted = Wanted { stdin: session.stdin, stdout: session.stdout, stderr: session.stderr, tty: session.tty };
-    let session = open(&plane, &node, session).await?;
-    let shutdown = plane.shutdown.clone();
-    let Some((websocket, protocol)) = websocket else {
-        return upgrade::to_spdy(parts, &[SPDY_PROTOCOL], shutdown, move |_, outgoing, incoming| async move {
+) -> BoxFuture<'_, Result<Response<Body>, Status>> {
+    Box::pin(async move {
+        let websocket = websocket.map(|upgrade| upgrade::agree(upgrade, &WEBSOCKET_PROTOCOLS)).transpose()?;
+        if websocket.is_none() && !parts.headers.contains_key(http::header::UPGRADE) {
+            return Err(Status::bad_request("Upgrade request required"));
+        }
+        let Target { plane, node, session, place } = target;
+        let wanted = Wanted { stdin: session.stdin, stdout: session.stdout, stderr: session.stderr, tty: session.tty };
+        let session = open(&plane, &node, session).await?;
+        let shutdown = plane.shutdown.clone();
+        let Some((websocket, protocol)) = websocket else {
+            return upgrade::to_spdy(parts, &[SPDY_PROTOCOL], shutdown, move |_, outgoing, incoming| async move {
+                let _place = place;
+                over_spdy(session, wanted, outgoing, incoming).await;
+            });
+        };
+        Ok(websocket.on_upgrade(move |socket| async move {
             let _place = place;
-            over_spdy(session, wanted, outgoing, incoming).await;
-        });
-    };
-    Ok(websocket.on_upgrade(move |socket| async move {
-        let _place = place;
-        let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
-        let carried = over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming));
-        shutdown.run_until_cancelled(carried).await;
-    }))
+            let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
+            let carried = over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming));
+            shutdown.run_until_cancelled(carried).await;
+        }))
+    })
 }
 
 async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Session, Status> {
