@@ -12,9 +12,9 @@ use crate::harness::{Docker, Guest};
 use crate::tests;
 
 tests! {
+    pods_behave_as_containers: [Docker],
     pods_behave_on_the_scripted_runtime: [],
     pods_behave_as_wasm: [],
-    pods_behave_as_containers: [Docker],
 }
 
 /// Longer than anything here takes.

@@ -8,15 +8,15 @@ use crate::harness::{Cluster, Hosts, eventually};
 use crate::tests;
 
 tests! {
+    machines_that_are_carried_to_another_network_find_each_other: [Kubectl, Namespaces, Members(3)],
+    whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled: [Kubectl, Namespaces, Program("curl"), Program("ss"), Members(3)],
     a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back: [Kubectl, Namespaces, Members(3)],
     a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others: [Kubectl, Namespaces, Members(3)],
     a_machine_that_gets_another_address_is_found_again: [Kubectl, Namespaces, Members(3)],
-    machines_that_are_carried_to_another_network_find_each_other: [Kubectl, Namespaces, Members(3)],
     machines_that_find_nobody_are_told_where_one_of_the_others_is: [Kubectl, Namespaces, Members(3)],
     a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing: [Kubectl, Namespaces, Members(3)],
     a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Kubectl, Namespaces, Members(3)],
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Kubectl, Namespaces, Members(3)],
-    whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled: [Kubectl, Namespaces, Program("curl"), Program("ss"), Members(3)],
 }
 
 /// Nodes count as gone within seconds here.

@@ -13,10 +13,10 @@ use crate::kill_loop::{CONFIG_MAPS, EXAMPLE, StopOnDrop, name, whole, write};
 use crate::tests;
 
 tests! {
+    a_member_that_is_removed_stops_and_what_it_ran_is_replaced: [Kubectl, Members(3)],
     any_of_three_machines_serves_the_cluster_and_any_may_be_lost: [Kubectl, Members(3)],
     a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on: [Kubectl, Members(3)],
     three_machines_killed_at_once_lose_no_answered_write_and_make_up_none: [Kubectl, Members(3)],
-    a_member_that_is_removed_stops_and_what_it_ran_is_replaced: [Kubectl, Members(3)],
     members_are_removed_until_one_is_left_and_it_goes_on: [Kubectl, Members(3)],
     a_voter_that_stays_silent_gives_its_vote_to_a_spare: [Kubectl, Members(3)],
     a_token_that_does_not_hold_lets_nobody_in_and_says_why: [Kubectl, Members(2)],

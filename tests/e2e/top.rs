@@ -14,6 +14,9 @@ tests! {
 /// A program that does nothing but compute.
 const SPIN: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (loop $for_ever br $for_ever)))"#;
 
+/// A first rate takes three heartbeats, and a node sends four in each grace.
+const QUICK_HEARTBEATS: [&str; 2] = ["--node-grace", "8s"];
+
 /// The processor and memory of the line of this name, in thousandths of a core and in MiB.
 fn used(cluster: &User, what: &str, name: &str) -> Result<(u64, u64), String> {
     let ran = cluster.run(&["top", what, "--no-headers"]);
@@ -36,7 +39,8 @@ fn at_its_limit(cluster: &User, pod: &str) -> u64 {
 
 fn any_machine_tells_what_the_pods_and_nodes_of_all_use() {
     let named = |name: &'static str| ["--docker", "off", "--name", name];
-    let members = machines::three([&named("first"), &named("second"), &named("third")]);
+    let members =
+        machines::three([&[&named("first")[..], &QUICK_HEARTBEATS].concat(), &named("second"), &named("third")]);
     members[1].import("spin:1", SPIN);
     let limits = json!({"limits": {"cpu": "300m", "memory": "32Mi"}});
     let spin = json!({
@@ -60,7 +64,7 @@ fn any_machine_tells_what_the_pods_and_nodes_of_all_use() {
 
 fn what_a_container_uses_is_told_like_what_webassembly_uses() {
     let docker = Docker::new();
-    let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
+    let arguments = [&["--name", &docker.node, "--docker", "/var/run/docker.sock"][..], &QUICK_HEARTBEATS].concat();
     let cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
     let limits = json!({"resources": {"limits": {"cpu": "300m", "memory": "32Mi"}}});
     containers::create(&cluster, &containers::pod("spin", "while :; do :; done", &json!({}), &limits));

@@ -10,6 +10,9 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::names::unique;
 use super::{address, docker};
 
+const REDIRECTED: &str = "another cluster's rules take the connections to containers: stop that cluster, \
+                          or remove its leftovers as docs/network.md says";
+
 /// A test's requirement on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
@@ -54,9 +57,9 @@ impl Need {
                     "kubectl 1.36 is not installed",
                 )
             }
-            Self::Docker => missing(succeeds("docker", &["version"]), "Docker Engine does not answer").or_else(|| {
-                missing(docker::busybox().is_some(), "there is no static busybox (Debian: busybox-static)")
-            }),
+            Self::Docker => missing(succeeds("docker", &["version"]), "Docker Engine does not answer")
+                .or_else(|| missing(docker::busybox().is_some(), "there is no static busybox (Debian: busybox-static)"))
+                .or_else(|| missing(!is_redirected(), REDIRECTED)),
             Self::OwnDocker => missing(is_root(), "only root can start a Docker Engine")
                 .or_else(|| missing(succeeds("dockerd", &["--version"]), "dockerd is not installed")),
             Self::Root => missing(is_root(), "the tests do not run as root"),
@@ -110,6 +113,12 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
 fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+}
+
+/// Whether a cluster outside the tests has changed this machine's network. The tests do that only in namespaces of their own.
+fn is_redirected() -> bool {
+    let routes = Command::new("ip").args(["route", "show", "proto", "67"]).output();
+    routes.is_ok_and(|routes| !routes.stdout.is_empty())
 }
 
 fn is_root() -> bool {
