@@ -77,15 +77,20 @@ fn is_ours(service: &Value) -> bool {
     service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
 }
 
+/// The same for a stored Service. The attribute spares the parser for Services of other types.
+fn is_balanced(service: &Object) -> bool {
+    service.attribute("spec.type") == "LoadBalancer" && is_ours(&service.fields(CLASS))
+}
+
 /// Every service that the nodes balance.
 fn balanced(view: &View) -> Vec<ObjectKey> {
-    let ours = view.list(&SERVICES, None).filter(|object| value_of(view, object).is_some_and(|value| is_ours(&value)));
+    let ours = view.list(&SERVICES, None).filter(|object| is_balanced(object));
     ours.map(|object| object.key().clone()).collect()
 }
 
 /// A service, and where it is or was balanced those that may want its ports.
 fn with_neighbours(view: &View, service: &Object) -> Vec<ObjectKey> {
-    if !is_ours(&service.fields(CLASS)) {
+    if !is_balanced(service) {
         return Vec::new();
     }
     let mut keys = balanced(view);
@@ -114,9 +119,9 @@ fn has_taken_port(view: &View, service: &Object, value: &Value) -> bool {
     };
     let (own, ports) = (rank(service, value), ports(value));
     view.list(&SERVICES, None)
-        .filter(|other| other.metadata().deletion_timestamp.is_none())
+        .filter(|other| other.metadata().deletion_timestamp.is_none() && is_balanced(other))
         .filter_map(|other| Some((other, value_of(view, other)?)))
-        .any(|(other, value)| is_ours(&value) && rank(other, &value) < own && !self::ports(&value).is_disjoint(&ports))
+        .any(|(other, value)| rank(other, &value) < own && !self::ports(&value).is_disjoint(&ports))
 }
 
 /// `80/TCP` and so on.

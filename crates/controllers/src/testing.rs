@@ -168,6 +168,7 @@ impl World {
             && old.as_ref().is_some_and(|old| !old["metadata"]["deletionTimestamp"].is_null());
         let mut attributes = Attributes::new();
         attributes.insert("spec.nodeName".into(), value["spec"]["nodeName"].as_str().unwrap_or_default().into());
+        attributes.insert("spec.type".into(), text(&value["spec"]["type"]).into());
         attributes.insert("status.phase".into(), text(&value["status"]["phase"]).into());
         if let Some(map) = value.as_object_mut() {
             for field in ["kind", "apiVersion"] {

@@ -221,8 +221,8 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The provider for servers, without secp384r1. A rustls server picks that group whenever both sides have it, and asks the client for a
-/// second hello. RFC 8446 (section 9.1) makes every client support secp256r1.
+/// The provider for servers, without secp384r1. A rustls server picks that group whenever both sides have it, even at the cost of
+/// a HelloRetryRequest. RFC 8446 (section 9.1) makes every client support secp256r1.
 pub(crate) fn server_provider() -> Arc<CryptoProvider> {
     let mut provider = Arc::unwrap_or_clone(provider());
     provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);

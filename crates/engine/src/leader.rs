@@ -40,9 +40,9 @@ const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 /// The most requests that the leader has in flight. Further decisions wait for a later step.
 const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
 
-/// How long the leader waits for an answer. A driver ends every request sooner: five runs at most, each with a 30 s proposal. After this
-/// time, the request's task must have died.
-const ANSWER_MAX: Duration = Duration::from_mins(3);
+/// How long the leader waits for an answer. A driver ends every request sooner: a proposal takes 30 s at most, and conflicts allow
+/// five more of them and 30 s of overtaken runs. After this time, the request's task must have died.
+const ANSWER_MAX: Duration = Duration::from_mins(5);
 
 /// How many Normal Events of one reason the controllers record at once, and how far apart after that. The recorder limits only the
 /// Events of each object. client-go also drops Events beyond a queue of 1,000, which a controller drains at 20 requests a second.

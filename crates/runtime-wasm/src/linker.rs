@@ -1,7 +1,7 @@
 //! The host functions that guests may import; `coracle_guest_contract::offers` names the interfaces.
 //!
-//! WASI is linked interface by interface, because wasmtime's complete sets include the operating system's sockets. No guest may reach those,
-//! and each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
+//! This module links WASI interface by interface, because wasmtime's complete sets include the operating system's sockets.
+//! No guest may reach such a socket. Also, each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
 
 use coracle_guest_contract::offers::Calls;
 use wasmtime::Engine;
@@ -67,7 +67,7 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     cli::terminal_stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     cli::terminal_stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     cli::terminal_stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
-    // These two only make and drop the empty handle of a network.
+    // The next two interfaces only make and drop the empty handle of a network.
     instance_network::add_to_linker::<_, WasiSockets>(linker, WasiSocketsView::sockets)?;
     network::add_to_linker::<_, WasiSockets>(linker, &network::LinkOptions::default(), WasiSocketsView::sockets)?;
     sockets::add_wasi2_to_linker(linker)?;

@@ -10,7 +10,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::names::unique;
 use super::{address, docker};
 
-const REDIRECTED: &str = "another cluster's rules take the connections to containers: stop that cluster, \
+const REDIRECTED: &str = "another cluster's rules redirect the connections to containers: stop that cluster, \
                           or remove its leftovers as docs/network.md says";
 
 /// A test's requirement on the machine.

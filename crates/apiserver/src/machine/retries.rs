@@ -8,7 +8,7 @@ use coracle_store::Refused;
 
 /// How long other writes of its object may overtake a write. One concurrent writer wins each round, so no small count suffices.
 const OVERTAKEN_MAX: Duration = Duration::from_secs(30);
-/// How often a write runs again after other conflicts. Those do not prove that another writer has advanced.
+/// How often a write runs again after other conflicts. Such a conflict does not prove that another writer has advanced.
 const RETRIES_MAX: u32 = 5;
 /// How often another generated name is tried.
 const NAME_RETRIES_MAX: u32 = 8;
