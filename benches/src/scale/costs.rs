@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use coracle::Cluster;
 
-use super::Size;
 use super::fleet::{Fleet, IMAGE, cpu, resident, until_quiet};
+use super::{Size, progress};
 use crate::wasm::SLEEPS;
 use crate::{Report, Target};
 
 /// The allocator returns freed pages after a delay.
 const SETTLED: Duration = Duration::from_secs(5);
+/// How many steps of growth the bench measures at each end.
+const STEPS: usize = 5;
 
 /// One Deployment on fake nodes. The memory includes the pods' share of their nodes.
 pub(super) async fn fake(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
@@ -57,18 +60,31 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The last thousand pods against the first thousand.
+/// The last thousand pods against the first thousand. One thousand takes under a second, so each end is the median of several.
 pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
-    let step = (pods / 2).min(1000);
+    ensure!(pods >= 2 * STEPS, "the growth needs at least {} pods", 2 * STEPS);
+    let step = (pods / (2 * STEPS)).min(1000);
     let (_cluster, mut fleet) = Fleet::start(Cluster::builder().nodes(0).fake_nodes(nodes)).await?;
-    let first = cost(&mut fleet, step).await?;
-    report.time(&format!("processor time for the first {step} pods on {nodes} nodes"), first, Target::None);
-    fleet.grow(pods - step).await?;
+    let first = median_cost(&mut fleet, 0, step).await?;
+    report.time(&format!("processor time for {step} pods on {nodes} nodes, at the beginning"), first, Target::None);
+    let before = pods - STEPS * step;
+    fleet.grow(before).await?;
     until_quiet().await?;
-    let last = cost(&mut fleet, pods).await?;
-    report.time(&format!("  for the last {step} of {pods}"), last, Target::None);
+    let last = median_cost(&mut fleet, before, step).await?;
+    report.time(&format!("  at the end of {pods}"), last, Target::None);
     report.figure("  ratio", last.div_duration_f64(first), "", Target::AtMost(1.3));
     Ok(())
+}
+
+/// The median processor time of [`STEPS`] growths by `step` pods each.
+async fn median_cost(fleet: &mut Fleet, from: usize, step: usize) -> anyhow::Result<Duration> {
+    let mut costs = Vec::new();
+    for number in 1..=STEPS {
+        costs.push(cost(fleet, from + number * step).await?);
+    }
+    progress(&format!("from {from} pods on, the steps take {costs:?}"));
+    costs.sort_unstable();
+    Ok(costs[STEPS / 2])
 }
 
 /// The processor time that the growth to this many Ready pods takes.
