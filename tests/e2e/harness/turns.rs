@@ -31,7 +31,8 @@ impl Turns {
     pub(crate) fn new(asked: Option<usize>) -> Self {
         let processors = available_parallelism().map_or(1, usize::from);
         // Where all clusters have one address, two of them would take the same node port.
-        let usual = if address::is_own_possible() { processors * TESTS_A_PROCESSOR } else { 1 };
+        // The odd place lets a small test run beside tests of several members, which count as two and leave the processors idle.
+        let usual = if address::is_own_possible() { processors * TESTS_A_PROCESSOR + 1 } else { 1 };
         let all = asked.unwrap_or(usual).max(1);
         Self { places: Arc::new(Semaphore::new(all)), all: all as u32 }
     }
