@@ -2,7 +2,7 @@
 # build-times.sh [ROW...]: measures builds and tests in fresh clones of HEAD, and prints wall and processor time. All rows take hours.
 #
 #   ci-cold     .ci/run with an empty cache, tools included
-#   ci-warm     .ci/run in another clone, after a change in one crate (CRATE, default: apiserver)
+#   ci-warm     .ci/run in another clone, after a change in apiserver
 #   test-cold   cargo test --workspace, nothing built before
 #   test-warm   the same, built before
 #   up          cargo run --release -- up -f examples/web/, until the pods are Ready
@@ -27,6 +27,7 @@ WORK=$LOGS/work
 trap 'rm -rf "$WORK"' EXIT
 unset CARGO_TARGET_DIR CORACLE_CI_TARGET RUSTC_WRAPPER
 export CORACLE_CI_CACHE=$WORK/cache
+CHANGED=crates/apiserver/src/verb/create.rs
 failed=0
 
 logged() { "$@" >>"$LOGS/$row.log" 2>&1; }
@@ -50,7 +51,8 @@ clone() {
   prepare cargo fetch --locked
 }
 
-change() { printf '\nconst _: &str = "changed";\n' >>"crates/$1/src/lib.rs"; }
+# change FILE: adds a statement to the file's first function, so that the compiler has to generate code again.
+change() { sed -i '0,/^\(pub[^ ]* \)\?fn .*{$/s//&\n    std::hint::black_box(());/' "$1" && ! git diff --quiet; }
 
 # `up` asks for Ctrl-C when the pods are Ready. The data and its key stay out of the user's home.
 until_ready() {
@@ -100,7 +102,7 @@ for row; do
     ci-warm)
       [ -d "$CORACLE_CI_CACHE" ] || { clone ci && prepare .ci/run; }
       clone changed
-      change "${CRATE:-apiserver}"
+      change "$CHANGED"
       measure .ci/run
       ;;
     test-cold)
@@ -121,7 +123,7 @@ for row; do
     edit)
       clone edit
       prepare cargo test --package coracle-apiserver --no-run
-      change apiserver
+      change "$CHANGED"
       measure cargo test --package coracle-apiserver
       ;;
     dist)
