@@ -94,8 +94,7 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
         mount_token(spec, context.rng);
     }
     if items(spec, "imagePullSecrets").is_empty() {
-        let secrets = items(&account, "imagePullSecrets").iter().map(|secret| json!({"name": secret["name"]}));
-        let secrets: Vec<Value> = secrets.collect();
+        let secrets = items(&account, "imagePullSecrets").to_vec();
         if !secrets.is_empty() {
             set(spec, "imagePullSecrets", secrets);
         }

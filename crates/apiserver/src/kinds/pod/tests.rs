@@ -68,6 +68,12 @@ fn the_account_may_keep_its_token_and_give_its_pull_secrets() {
 }
 
 #[test]
+fn a_pull_secret_of_the_account_without_a_name_reaches_the_pod_without_a_null() {
+    let world = World::new().with(&resources::SERVICE_ACCOUNTS, account(&json!({"imagePullSecrets": [{}]})));
+    assert_eq!(created(world, bare())["spec"]["imagePullSecrets"], json!([{}]));
+}
+
+#[test]
 fn the_priority_comes_from_the_class() {
     let mut pod = bare();
     pod["spec"]["priorityClassName"] = "system-node-critical".into();
