@@ -1,9 +1,8 @@
 //! The Kubernetes vocabulary: keys, metadata, the kind registry, the schema table, selectors, quantities, patches, codecs,
 //! and requests, responses and `Status` as plain values.
 //!
-//! This crate does no IO and knows no store, no controller and no transport. Typed kinds come from `k8s-openapi` and are
-//! read-only views. Stored objects come from JSON values through the schema table. The embedder chooses `k8s-openapi`'s version
-//! feature and a typed round trip would drop fields.
+//! This crate does no IO and knows no store, no controller and no transport. Typed kinds are read-only views,
+//! because a typed round trip would drop fields. Stored objects come from JSON values through the schema table.
 
 pub mod aggregation;
 pub mod apply;

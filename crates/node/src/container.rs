@@ -15,7 +15,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_base::{Backoff, Instant, Timestamp};
-use k8s_openapi::api::core::v1::{Container as ContainerSpecView, VolumeMount};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -30,6 +29,7 @@ use crate::runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
     RuntimeCommand, RuntimeKind, Security, Terminal,
 };
+use crate::typed::{Container as ContainerSpecView, VolumeMount};
 use crate::{ContainerCheckpoint, EventType, security};
 
 /// The waits between tries to pull an image, and to create a container that could not be created.

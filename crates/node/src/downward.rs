@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_api::Quantity;
-use k8s_openapi::api::core::v1::{Container, ResourceFieldSelector};
 
 use crate::NodeConfig;
 use crate::pod_spec::{PodView, amount};
+use crate::typed::{Container, ResourceFieldSelector};
 
 /// The sources of the fields.
 #[derive(Clone, Copy, Debug)]

@@ -5,12 +5,12 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Container, EnvVar};
 use serde_json::Value;
 
 use crate::budget::Budget;
 use crate::downward::Downward;
 use crate::objects::{Data, Objects};
+use crate::typed::{Container, EnvVar};
 
 /// The bytes that a variable costs beside its name and value.
 const VARIABLE_BYTES: usize = 32;

@@ -36,6 +36,7 @@ mod security;
 mod size;
 mod status;
 mod storage;
+mod typed;
 mod volume;
 
 pub use agent::NodeAgent;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use coracle_api::pod::{self, CONTAINER_LISTS};
 use coracle_api::resources::PODS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Quantity, Revision, Uid};
-use k8s_openapi::api::core::v1::{Container, PodSpec};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;
 use crate::runtime::{Course, PodMetadata};
+use crate::typed::{Container, PodSpec};
 
 /// `terminationGracePeriodSeconds` where a pod names none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -75,14 +75,7 @@ pub(crate) struct PodView {
     /// The digest of the annotations, which outlasts the decoded forms.
     annotations: u64,
     value: OnceLock<Value>,
-    typed: OnceLock<Arc<Typed>>,
-}
-
-#[derive(Debug, Default)]
-struct Typed {
-    spec: PodSpec,
-    /// `spec.ephemeralContainers`, with the fields that all containers have.
-    ephemeral: Vec<Container>,
+    typed: OnceLock<Arc<PodSpec>>,
 }
 
 /// The JSON of a pod, as far as a node reads it.
@@ -148,20 +141,13 @@ impl PodView {
         Self::new(object_of(value)?, None)
     }
 
-    fn decode(&self) -> Option<Arc<Typed>> {
+    fn decode(&self) -> Option<Arc<PodSpec>> {
         let failed = |error: &serde_json::Error| tracing::error!(key = %self.key, %error, "the pod does not decode");
-        let json = &self.value()["spec"];
-        let spec = PodSpec::deserialize(json).inspect_err(failed).ok()?;
-        let ephemeral = Option::<Vec<Container>>::deserialize(&json["ephemeralContainers"]).inspect_err(failed).ok()?;
-        Some(Arc::new(Typed { spec, ephemeral: ephemeral.unwrap_or_default() }))
-    }
-
-    fn typed(&self) -> &Arc<Typed> {
-        self.typed.get_or_init(|| self.decode().unwrap_or_default())
+        PodSpec::deserialize(&self.value()["spec"]).inspect_err(failed).ok().map(Arc::new)
     }
 
     pub(crate) fn spec(&self) -> &PodSpec {
-        &self.typed().spec
+        self.typed.get_or_init(|| self.decode().unwrap_or_default())
     }
 
     pub(crate) fn value(&self) -> &Value {
@@ -310,7 +296,8 @@ impl PodView {
             (if sidecar { Role::Sidecar } else { Role::Init }, container)
         });
         let mains = self.spec().containers.iter().map(|container| (Role::Main, container));
-        init.chain(mains).chain(self.typed().ephemeral.iter().map(|container| (Role::Ephemeral, container)))
+        let ephemeral = self.spec().ephemeral_containers.iter().flatten().map(|container| (Role::Ephemeral, container));
+        init.chain(mains).chain(ephemeral)
     }
 
     /// `status.qosClass`: the API server's value, else worked out from the containers' resources.

@@ -5,11 +5,10 @@
 use std::time::Duration;
 
 use coracle_base::Instant;
-use k8s_openapi::api::core::v1::{Container, HTTPGetAction, Probe};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::pod_spec::seconds;
 use crate::runtime::{ProbeAction, ProbeId, ProbeResult};
+use crate::typed::{Container, HttpGetAction, IntOrString, Probe};
 
 /// Which of a container's probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,7 +153,7 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
 }
 
 /// An HTTP request of a probe or a hook.
-pub(crate) fn http(get: &HTTPGetAction, container: &Container) -> Result<ProbeAction, String> {
+pub(crate) fn http(get: &HttpGetAction, container: &Container) -> Result<ProbeAction, String> {
     let headers = get.http_headers.iter().flatten().map(|header| (header.name.clone(), header.value.clone()));
     let path = get.path.as_deref().unwrap_or_default();
     Ok(ProbeAction::Http {

@@ -14,6 +14,7 @@ use crate::pod_worker::Verdict;
 use crate::reasons;
 use crate::restart::Termination;
 use crate::runtime::RuntimeKind;
+use crate::typed::VolumeMount;
 
 const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
@@ -376,7 +377,7 @@ fn shows_terminated(container: &Container) -> bool {
     container.step != Step::Running && container.waiting.is_none() && container.terminated.is_some()
 }
 
-fn mount_status(mount: &k8s_openapi::api::core::v1::VolumeMount) -> Value {
+fn mount_status(mount: &VolumeMount) -> Value {
     let mut value = json!({"name": mount.name, "mountPath": mount.mount_path});
     if mount.read_only == Some(true) {
         value["readOnly"] = json!(true);

@@ -6,6 +6,7 @@ use coracle_api::Quantity;
 
 use crate::pod_spec::{PodView, Role};
 use crate::runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
+use crate::typed::Container;
 
 const STORAGE: &str = "ephemeral-storage";
 
@@ -61,7 +62,7 @@ fn volume_limits(pod: &PodView) -> impl Iterator<Item = (&str, Limit)> {
     })
 }
 
-fn limit(container: &k8s_openapi::api::core::v1::Container) -> Option<Limit> {
+fn limit(container: &Container) -> Option<Limit> {
     parse(&container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0)
 }
 

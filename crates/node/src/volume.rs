@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::{ObjectKey, Quantity};
-use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Volume, VolumeProjection};
 
 use crate::budget::{self, Budget};
 use crate::credentials;
@@ -16,6 +15,7 @@ use crate::objects::{Data, Objects};
 use crate::pod_spec::PodView;
 use crate::pod_worker::tokens::{self, Tokens};
 use crate::runtime::{PullPolicy, VolumeFile, VolumeSource};
+use crate::typed::{DownwardApiVolumeFile, KeyToPath, Volume, VolumeProjection};
 
 /// `defaultMode` where a volume names none.
 const DEFAULT_MODE: i32 = 0o644;
@@ -53,7 +53,7 @@ pub(crate) fn contents(
         let size_limit = limit.and_then(|limit| u64::try_from(limit.units()).ok()).filter(|limit| *limit > 0);
         return Ok(VolumeSource::EmptyDir { size_limit, in_memory: source.medium.as_deref() == Some("Memory") });
     } else if let Some(source) = volume.host_path.as_ref().filter(|_| host_paths) {
-        let (path, expects) = (source.path.clone(), source.type_.clone().unwrap_or_default());
+        let (path, expects) = (source.path.clone(), source.r#type.clone().unwrap_or_default());
         return Ok(VolumeSource::HostPath { path, expects });
     } else if let Some(source) = &volume.image {
         let reference = source.reference.clone().unwrap_or_default();
@@ -76,7 +76,7 @@ pub(crate) fn contents(
             files.projection(projection)?;
         }
     } else {
-        return Err(format!("volumes of type {} are not supported by this node", type_of(volume)));
+        return Err(format!("volumes of type {} are not supported by this node", type_of(downward.pod, &volume.name)));
     }
     Ok(VolumeSource::Files(files.contents))
 }
@@ -120,10 +120,10 @@ pub(crate) fn shows_pod(pod: &PodView) -> bool {
 }
 
 /// The field of a volume that names its type.
-fn type_of(volume: &Volume) -> String {
-    let value = serde_json::to_value(volume).unwrap_or_default();
-    let mut fields = value.as_object().into_iter().flatten().map(|(name, _)| name);
-    fields.find(|name| *name != "name").map_or("unknown", String::as_str).to_owned()
+fn type_of<'a>(pod: &'a PodView, volume: &str) -> &'a str {
+    let volumes = pod.value()["spec"]["volumes"].as_array().into_iter().flatten();
+    let fields = volumes.filter(|other| other["name"] == volume).filter_map(|volume| volume.as_object()).flatten();
+    fields.map(|(field, _)| field.as_str()).find(|field| *field != "name").unwrap_or("unknown")
 }
 
 /// The files of a volume as they come together.
@@ -197,7 +197,7 @@ impl Files<'_> {
         Ok(())
     }
 
-    fn downward_api(&mut self, items: &[DownwardAPIVolumeFile]) -> Result<(), String> {
+    fn downward_api(&mut self, items: &[DownwardApiVolumeFile]) -> Result<(), String> {
         for item in items {
             let text = if let Some(field) = &item.field_ref {
                 self.downward.field(&field.field_path)?

@@ -4,7 +4,7 @@ use super::{
     Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId, ProbeKind, ProbeResult,
     READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
 };
-use k8s_openapi::api::core::v1::LifecycleHandler;
+use crate::typed::{Container as ContainerSpecView, LifecycleHandler};
 
 use crate::pod_spec::{Role, seconds};
 use crate::probe;
@@ -381,7 +381,7 @@ impl Container {
     /// Handles a new image in the spec: replaces a running container, and retries a failed one at once.
     pub(crate) fn change_image(
         &mut self,
-        spec: &k8s_openapi::api::core::v1::Container,
+        spec: &ContainerSpecView,
         pod: &PodView,
         address: IpAddr,
         context: &mut Context<'_>,

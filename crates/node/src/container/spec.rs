@@ -3,9 +3,9 @@
 use std::ops::Deref;
 use std::sync::OnceLock;
 
-use k8s_openapi::api::core::v1::Container;
+use crate::typed::Container;
 
-/// A container's spec. The typed form has room for three probes and two hooks, even where the container has none.
+/// A container's spec. The typed form is several times larger than the text.
 #[derive(Debug)]
 pub(crate) struct Spec {
     /// The name, which is readable without decoding.

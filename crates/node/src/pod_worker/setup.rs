@@ -13,6 +13,7 @@ use crate::container::runtime_of_container;
 use crate::downward::Downward;
 use crate::pod_spec::PodView;
 use crate::runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
+use crate::typed::ContainerPort;
 use crate::volume::contents;
 use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo, resolver};
 
@@ -334,7 +335,7 @@ fn namespaces(pod: &PodView) -> Namespaces {
 /// The ports of the node that the pod's containers ask for.
 pub(crate) fn host_ports(pod: &PodView) -> Vec<HostPort> {
     let ports = pod.containers().flat_map(|(_, container)| container.ports.iter().flatten());
-    let host_port = |port: &k8s_openapi::api::core::v1::ContainerPort| {
+    let host_port = |port: &ContainerPort| {
         Some(HostPort {
             address: port
                 .host_ip

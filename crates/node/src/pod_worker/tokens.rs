@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::{Method, Request, Response, UserInfo};
 use coracle_base::{Instant, Now, Timestamp};
-use k8s_openapi::api::core::v1::ServiceAccountTokenProjection;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::RequestId;
 use crate::context::{Context, Purpose};
 use crate::pod_spec::PodView;
+use crate::typed::ServiceAccountTokenProjection;
 
 /// The default lifetime of a token, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;

@@ -46,6 +46,16 @@ fn a_private_image_is_pulled_once_its_secret_is_there() {
 }
 
 #[test]
+fn a_pod_whose_pull_secrets_have_no_names_runs() {
+    let mut h = Harness::new();
+    let mut pod = pod("web");
+    pod["spec"]["imagePullSecrets"] = json!([{}, {"name": ""}, {"name": null}]);
+    h.apply(pod);
+    h.advance(secs(2));
+    assert_eq!(h.status("web")["phase"], "Running");
+}
+
+#[test]
 fn a_secret_for_another_registry_or_of_another_type_opens_nothing() {
     let mut h = Harness::new();
     h.script("r.example.com/team/web:1", Script::private("me"));
