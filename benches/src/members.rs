@@ -47,6 +47,8 @@ pub(crate) struct Extras {
     pub(crate) docker: Option<PathBuf>,
     /// It has a node that runs WebAssembly.
     pub(crate) wasm: Option<WasmNode>,
+    /// It has this many fake nodes, and keeps its state in memory.
+    pub(crate) fake_nodes: Option<usize>,
 }
 
 /// A node that runs WebAssembly.
@@ -77,7 +79,11 @@ pub fn main() -> anyhow::Result<()> {
     let order: Order = serde_json::from_str(&text)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
-        let mut builder = Cluster::builder().lan().name(&order.name).data_dir(&order.directory).listen(order.listen);
+        let mut builder = Cluster::builder().listen(order.listen);
+        builder = match order.extras.fake_nodes {
+            Some(nodes) => builder.fake_nodes(nodes),
+            None => builder.lan().name(&order.name).data_dir(&order.directory),
+        };
         builder = match (order.extras.docker, order.extras.wasm) {
             (Some(socket), None) => builder.nodes(1).node_capacity(64_000, 64 << 30, 1_000).docker(socket),
             (None, Some(node)) => {

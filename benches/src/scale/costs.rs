@@ -7,20 +7,21 @@ use coracle::Cluster;
 
 use super::fleet::{Fleet, IMAGE, cpu, resident, until_quiet};
 use super::{Size, progress};
+use crate::members::{Extras, Member, free_address};
 use crate::wasm::SLEEPS;
 use crate::{Report, Target};
 
 /// The allocator returns freed pages after a delay.
 const SETTLED: Duration = Duration::from_secs(5);
 /// How many steps of growth the bench measures at each end.
-const STEPS: usize = 5;
+const STEPS: usize = 9;
 
 /// One Deployment on fake nodes. The memory includes the pods' share of their nodes.
 pub(super) async fn fake(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
     let before = resident()?;
     let (_cluster, mut fleet) = Fleet::start(Cluster::builder().nodes(0).fake_nodes(nodes)).await?;
     let without_pods = resident()?;
-    let each = cost(&mut fleet, pods).await?.div_f64(pods as f64);
+    let each = cost(&mut fleet, pods, cpu).await?.div_f64(pods as f64);
     report.time(
         &format!("processor time for each pod of a Deployment of {pods}, until Ready"),
         each,
@@ -60,35 +61,41 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The last thousand pods against the first thousand. One thousand takes under a second, so each end is the median of several.
+/// The last thousands of pods in a full cluster against the first thousands in an empty one.
+///
+/// The machine's speed drifts by more than the two differ. So two processes take turns, and the figure is the median ratio of their steps.
 pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
     ensure!(pods >= 2 * STEPS, "the growth needs at least {} pods", 2 * STEPS);
     let step = (pods / (2 * STEPS)).min(1000);
-    let (_cluster, mut fleet) = Fleet::start(Cluster::builder().nodes(0).fake_nodes(nodes)).await?;
-    let first = median_cost(&mut fleet, 0, step).await?;
-    report.time(&format!("processor time for {step} pods on {nodes} nodes, at the beginning"), first, Target::None);
+    let (directory, extras) = (tempfile::tempdir()?, Extras { fake_nodes: Some(nodes), ..Extras::default() });
+    let start = || Member::start(directory.path(), free_address()?, None, &extras);
+    let (young, old) = (start()?, start()?);
+    let (mut few, mut many) = (Fleet::new(young.api()), Fleet::new(old.api()));
     let before = pods - STEPS * step;
-    fleet.grow(before).await?;
-    until_quiet().await?;
-    let last = median_cost(&mut fleet, before, step).await?;
-    report.time(&format!("  at the end of {pods}"), last, Target::None);
-    report.figure("  ratio", last.div_duration_f64(first), "", Target::AtMost(1.3));
+    many.grow(before).await?;
+    tokio::time::sleep(SETTLED).await;
+    let mut pairs = Vec::new();
+    for number in 1..=STEPS {
+        let first = cost(&mut few, number * step, || young.cpu()).await?;
+        let last = cost(&mut many, before + number * step, || old.cpu()).await?;
+        pairs.push((first, last));
+    }
+    progress(&format!("the pairs of steps take {pairs:?}"));
+    let median = |figure: fn(&(Duration, Duration)) -> f64| {
+        let mut figures: Vec<f64> = pairs.iter().map(figure).collect();
+        figures.sort_by(f64::total_cmp);
+        figures[STEPS / 2]
+    };
+    let what = format!("processor time for {step} pods on {nodes} nodes, at the beginning");
+    report.figure(&what, median(|(first, _)| first.as_secs_f64() * 1e3), "ms", Target::None);
+    let what = format!("  at the end of {pods}");
+    report.figure(&what, median(|(_, last)| last.as_secs_f64() * 1e3), "ms", Target::None);
+    report.figure("  ratio", median(|(first, last)| last.div_duration_f64(*first)), "", Target::AtMost(1.3));
     Ok(())
 }
 
-/// The median processor time of [`STEPS`] growths by `step` pods each.
-async fn median_cost(fleet: &mut Fleet, from: usize, step: usize) -> anyhow::Result<Duration> {
-    let mut costs = Vec::new();
-    for number in 1..=STEPS {
-        costs.push(cost(fleet, from + number * step).await?);
-    }
-    progress(&format!("from {from} pods on, the steps take {costs:?}"));
-    costs.sort_unstable();
-    Ok(costs[STEPS / 2])
-}
-
-/// The processor time that the growth to this many Ready pods takes.
-async fn cost(fleet: &mut Fleet, pods: usize) -> anyhow::Result<Duration> {
+/// The time that the growth to this many Ready pods takes on the processor clock `cpu`.
+async fn cost(fleet: &mut Fleet, pods: usize, cpu: impl Fn() -> anyhow::Result<Duration>) -> anyhow::Result<Duration> {
     let before = cpu()?;
     fleet.grow(pods).await?;
     Ok(cpu()?.saturating_sub(before))
