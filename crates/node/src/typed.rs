@@ -1,6 +1,9 @@
 //! The fields of a pod's spec that a node reads by type, under the names of `core/v1`.
 //!
-//! The complete types would decode every volume plugin and affinity, which doubles this crate's build time. Decoding skips all other fields.
+//! The complete types would decode every volume plugin and affinity, which took a third of this crate's build time.
+//! Decoding skips all other fields.
+
+#![expect(clippy::struct_field_names, reason = "Kubernetes names the fields")]
 
 use std::collections::BTreeMap;
 
