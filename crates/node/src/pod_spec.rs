@@ -8,7 +8,6 @@ use std::time::Duration;
 use coracle_api::pod::{self, CONTAINER_LISTS};
 use coracle_api::resources::PODS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Quantity, Revision, Uid};
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;
@@ -143,7 +142,7 @@ impl PodView {
 
     fn decode(&self) -> Option<Arc<PodSpec>> {
         let failed = |error: &serde_json::Error| tracing::error!(key = %self.key, %error, "the pod does not decode");
-        PodSpec::deserialize(&self.value()["spec"]).inspect_err(failed).ok().map(Arc::new)
+        PodSpec::decode(&self.value()["spec"]).inspect_err(failed).ok().map(Arc::new)
     }
 
     pub(crate) fn spec(&self) -> &PodSpec {

@@ -301,6 +301,26 @@ objects! {
     }
 }
 
+impl PodSpec {
+    /// Decodes a pod's `spec`. A null counts as an absent field, as in Go.
+    pub(crate) fn decode(spec: &Value) -> serde_json::Result<Self> {
+        // Stored pods seldom hold a null, so only a failure pays for the copy.
+        Self::deserialize(spec).or_else(|_| Self::deserialize(&without_nulls(spec)))
+    }
+}
+
+/// The API server has bounded the depth of `value`.
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(without_nulls).collect(),
+        Value::Object(fields) => {
+            let present = fields.iter().filter(|(_, value)| !value.is_null());
+            present.map(|(name, value)| (name.clone(), without_nulls(value))).collect()
+        }
+        other => other.clone(),
+    }
+}
+
 /// A port's number or name.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(untagged)]
@@ -363,6 +383,12 @@ mod tests {
         let spec = format!("{:#?}", full_spec());
         let is_default = |line: &&str| ["None,", "\"\",", " 0,", "[],"].iter().any(|end| line.ends_with(end));
         assert_eq!(spec.lines().filter(is_default).collect::<Vec<_>>(), [""; 0]);
+    }
+
+    #[test]
+    fn a_null_is_an_absent_field() {
+        let spec = |mount: Value| PodSpec::decode(&json!({"containers": [{"volumeMounts": [mount]}]})).unwrap();
+        assert_eq!(spec(json!({"name": "data", "mountPath": null})), spec(json!({"name": "data"})));
     }
 
     #[test]
