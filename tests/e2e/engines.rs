@@ -113,5 +113,8 @@ fn clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed
     let web = wait(&kept, "web", "is ready again", is_ready);
     assert_eq!(container(&web["status"])["restartCount"], 0);
     logs(&kept, "web", |text| text == "up\n");
+    // The pod ignores SIGTERM, so its container outlives the API's socket by the node's grace.
+    kept.coracle(&["down", "--data-dir", "data"]).ok();
+    assert_eq!(kept_node.leftovers(), Vec::<String>::new());
     drop((next, living));
 }

@@ -14,6 +14,7 @@ tests! {
     a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service: [],
     a_new_toleration_comes_with_a_note_about_the_pods_that_exist: [],
     commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
+    down_deletes_no_data_of_another_running_cluster: [],
     a_pull_without_a_configuration_of_docker_warns_of_nothing: [Kubectl],
 }
 
@@ -113,6 +114,16 @@ fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
     assert!(cluster.coracle(&["members"]).ok().contains("leader"));
     assert_eq!(cluster.coracle(&["down"]).ok(), "Coracle has stopped on this machine.\n");
     assert!(cluster.ended().success());
+}
+
+fn down_deletes_no_data_of_another_running_cluster() {
+    let (kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
+    let usual = named.path(".local/share");
+    std::fs::create_dir_all(&usual).expect("a folder is made");
+    std::os::unix::fs::symlink(kept.data_dir(), usual.join("coracle")).expect("a link is made");
+    let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
+    assert!(refused.starts_with("error: another cluster runs on "), "{refused}");
+    assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
 }
 
 fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {

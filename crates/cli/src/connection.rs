@@ -13,27 +13,18 @@ use http_body_util::BodyExt as _;
 use kube::Client;
 use kube::client::Body;
 use kube::config::{AuthInfo, Config};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::args::Which;
 use crate::caller;
 use crate::kubeconfig::{self, Entry};
+use crate::server_file;
 use crate::terminal::note;
 
 /// macOS has other data folders, also for root.
 const MACOS: bool = cfg!(target_os = "macos");
 /// This program's user agent. A member without a majority answers its reads, because a person sent them.
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
-
-/// The file that a running cluster leaves in its data directory, so that other commands find it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ServerFile {
-    /// `https://127.0.0.1:6443`
-    pub(crate) server: String,
-    /// Its process.
-    pub(crate) pid: u32,
-}
 
 /// A client of a cluster: of the member that is named, and of the others where that one does not answer.
 #[derive(Clone)]
@@ -61,16 +52,10 @@ pub(crate) fn key_dir() -> Option<PathBuf> {
     Some(of_root.or_else(dirs::config_dir)?.join("coracle/keys"))
 }
 
-/// The server file of the cluster that runs on a data directory; `None` if none runs.
-pub(crate) fn server_of(data_dir: &Path) -> Result<Option<ServerFile>> {
-    let Ok(server) = std::fs::read_to_string(data_dir.join("server.json")) else { return Ok(None) };
-    serde_json::from_str(&server).map(Some).with_context(|| format!("{}/server.json is damaged", data_dir.display()))
-}
-
 /// How to reach the cluster of a data directory, as far as its files say.
 pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
     let read = |name: &str| std::fs::read_to_string(data_dir.join(name));
-    let Some(server) = server_of(data_dir)? else { return Ok(None) };
+    let Some(server) = server_file::read(data_dir)? else { return Ok(None) };
     let what = || format!("cannot read {}", data_dir.display());
     let ca_certificate = read("ca.crt").with_context(what)?;
     let token = read("admin.token").with_context(what)?.trim().to_owned();

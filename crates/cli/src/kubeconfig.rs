@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::caller;
-use crate::connection::server_of;
+use crate::server_file;
 
 /// The name of the cluster, the user and the context, unless another cluster has it.
 pub(crate) const CONTEXT: &str = "coracle";
@@ -59,8 +59,8 @@ impl Owner {
     fn runs(&self) -> Option<bool> {
         match self {
             Self::DataDir(directory) => {
-                directory.join("server.json").try_exists().ok()?;
-                Some(server_of(directory).ok().flatten().is_some_and(|server| is_running(server.pid)))
+                server_file::path(directory).try_exists().ok()?;
+                Some(server_file::read(directory).ok().flatten().is_some_and(|server| is_running(server.pid)))
             }
             Self::Process(pid) => Some(is_running(*pid)),
         }

@@ -17,6 +17,7 @@ mod help;
 mod kubeconfig;
 mod manifest;
 mod progress;
+mod server_file;
 mod terminal;
 
 /// The images that the binary brings along, by name: the example's service in two releases.

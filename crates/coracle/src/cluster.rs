@@ -44,7 +44,7 @@ pub type ClusterResult<T> = Result<T, Error>;
 pub struct Cluster {
     site: Arc<Site>,
     members: RwLock<BTreeMap<MemberId, Member>>,
-    /// Killed members that are still flushing their logs.
+    /// Killed and stopped members that may still be flushing their logs or removing their containers.
     ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
     /// Where the DNS is served.
     dns_address: Mutex<Option<SocketAddr>>,
@@ -375,6 +375,8 @@ impl Cluster {
 
     /// Stops the nodes and the API server and waits until everything is written. State that is kept in a directory is all
     /// there at the next start.
+    ///
+    /// A node removes its containers first. It gets 75 seconds for that, and a warning in the log says if they were too few.
     pub async fn shutdown(self) {
         let single = self.members.read().expect(UNBROKEN).values().next().map(|member| Arc::clone(&member.process));
         if let Some(process) = single.filter(|_| self.site.is_single()) {
@@ -517,13 +519,23 @@ impl ClusterMember<'_> {
     /// Kills the member. It falls silent, leaves open requests unanswered, and loses its node's pods. It keeps its durable state,
     /// also in an in-memory cluster. Does nothing to a stopped member.
     pub fn kill(&self) {
+        drop(self.end());
+    }
+
+    /// Stops the member in a task that [`Cluster::shutdown`] waits for. The channel closes when the member has stopped.
+    fn end(&self) -> oneshot::Receiver<()> {
+        let (running, ended) = oneshot::channel();
         let member = self.cluster.members.write().expect(UNBROKEN).remove(&self.id);
         if let Some(member) = member {
             member.cut(&self.cluster.site);
             let site = Arc::clone(&self.cluster.site);
-            let ending = tokio::spawn(async move { member.stop(&site).await });
+            let ending = tokio::spawn(async move {
+                member.stop(&site).await;
+                drop(running);
+            });
             self.cluster.ending.lock().expect(UNBROKEN).insert(self.id, ending);
         }
+        ended
     }
 
     /// Stops it and waits until everything is written; before that another member leads, if this one does and another can. Nothing
@@ -532,10 +544,7 @@ impl ClusterMember<'_> {
         if let Ok(process) = self.process() {
             process.hand_over().await;
         }
-        let member = self.cluster.members.write().expect(UNBROKEN).remove(&self.id);
-        if let Some(member) = member {
-            member.stop(&self.cluster.site).await;
-        }
+        let _ = self.end().await;
     }
 
     /// Restarts the member from its durable state, and returns when it has caught up and has its node. In an in-memory cluster, import
@@ -647,5 +656,71 @@ fn is_met(object: &Value, condition: &str) -> bool {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         Self::api(&status)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use coracle_node::runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec};
+    use coracle_node::{NodeAgent, NodeConfig};
+
+    use super::*;
+    use crate::ClusterClock;
+    use crate::node::{Carrier, Joining, News};
+
+    /// A runtime that takes a minute to remove its containers.
+    #[derive(Debug, Default)]
+    struct Slow {
+        is_clean: AtomicBool,
+    }
+
+    impl Runtime for Slow {
+        fn command(&self, _command: RuntimeCommand) {}
+
+        fn open(&self, _spec: StreamSpec) -> Connecting {
+            Box::pin(std::future::pending())
+        }
+
+        fn session(&self, _spec: SessionSpec) -> Opening {
+            Box::pin(std::future::pending())
+        }
+
+        fn shutdown(&self) -> BoxFuture<'_, ()> {
+            Box::pin(async {
+                tokio::time::sleep(Duration::from_mins(1)).await;
+                self.is_clean.store(true, Ordering::Relaxed);
+            })
+        }
+    }
+
+    async fn with_a_slow_runtime() -> (Cluster, Arc<Slow>) {
+        let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(0).start().await.unwrap();
+        let news =
+            start::node::start_loop(&cluster.site, cluster.members.write().unwrap().values_mut().next().unwrap());
+        let slow = Arc::new(Slow::default());
+        let agent = NodeAgent::new(NodeConfig::new("slow"), None, cluster.process().fork_rng());
+        let joining = Joining { name: "slow".into(), agent, runtime: Carrier::Real(slow.clone()), keeper: None };
+        news.send(News::Join(Box::new(joining))).unwrap();
+        while cluster.site.nodes.runtime("slow").is_none() {
+            tokio::task::yield_now().await;
+        }
+        (cluster, slow)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shutdown_waits_until_a_slow_runtime_has_removed_its_containers() {
+        let (cluster, slow) = with_a_slow_runtime().await;
+        cluster.shutdown().await;
+        assert!(slow.is_clean.load(Ordering::Relaxed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shutdown_waits_for_a_member_whose_stop_was_abandoned() {
+        let (cluster, slow) = with_a_slow_runtime().await;
+        assert!(tokio::time::timeout(Duration::from_secs(5), cluster.member(1).stop()).await.is_err());
+        cluster.shutdown().await;
+        assert!(slow.is_clean.load(Ordering::Relaxed));
     }
 }

@@ -23,6 +23,7 @@ use coracle_network::services::OpenPorts;
 use coracle_network::traffic::Traffic;
 use coracle_raft::{Config, MemberId};
 use coracle_store::{Store, StoreOptions};
+use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -45,7 +46,7 @@ use crate::join::Gate;
 use crate::key_values::KeyValues;
 use crate::logs::LogStore;
 use crate::metrics::Metrics;
-use crate::node::Nodes;
+use crate::node::{NodeLoop, Nodes};
 use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
 use crate::peers::{Network, Peers, search};
@@ -58,8 +59,10 @@ use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 /// The bytes of log after which a single member in memory drops its applied entries.
 const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
 
-/// How long a shutdown waits for a task before it is dropped.
+/// How long a shutdown waits for a task.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
+/// How long it waits for the node. A busy Docker Engine takes a second to remove a container, and the systemd unit allows 90 seconds.
+const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 
 /// The parts that the members of a process share.
 pub(crate) struct Site {
@@ -98,7 +101,15 @@ pub(crate) struct Member {
     /// Whether it leads.
     pub(crate) leads: watch::Receiver<bool>,
     brain: JoinHandle<()>,
-    tasks: Vec<JoinHandle<()>>,
+    tasks: Vec<Task>,
+}
+
+/// A task that lives as long as its member.
+struct Task {
+    name: &'static str,
+    handle: JoinHandle<()>,
+    /// How long a shutdown waits for it.
+    wait: Duration,
 }
 
 impl Site {
@@ -317,8 +328,18 @@ impl Member {
     /// Starts a task that lives as long as the member. When a defect ends the task, the member stops and says so: without the task it would
     /// only look alive.
     pub(crate) fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.watch(name, Box::pin(task), SHUTDOWN_WAIT);
+    }
+
+    /// Starts the loop of the member's nodes, as [`Self::spawn`] starts other tasks.
+    pub(crate) fn spawn_nodes(&mut self, nodes: NodeLoop) {
+        self.watch("the node", Box::pin(nodes.run()), NODE_SHUTDOWN_WAIT);
+    }
+
+    fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
         let process = Arc::clone(&self.process);
-        self.tasks.push(tokio::spawn(watched(name, task, move |why| process.fail(why))));
+        let handle = tokio::spawn(watched(name, task, move |why| process.fail(why)));
+        self.tasks.push(Task { name, handle, wait });
     }
 
     /// Serves HTTPS, and other members where there is a network.
@@ -349,10 +370,12 @@ impl Member {
     /// Stops it and waits until everything is written.
     pub(crate) async fn stop(self, site: &Site) {
         self.cut(site);
-        for task in self.tasks {
-            let _ = tokio::time::timeout(SHUTDOWN_WAIT, task).await;
+        let brain = Task { name: "the brain", handle: self.brain, wait: SHUTDOWN_WAIT };
+        for Task { name, handle, wait } in self.tasks.into_iter().chain([brain]) {
+            if tokio::time::timeout(wait, handle).await.is_err() {
+                tracing::warn!(member = self.id.0, "{name} has not stopped within {} s", wait.as_secs());
+            }
         }
-        let _ = tokio::time::timeout(SHUTDOWN_WAIT, self.brain).await;
     }
 }
 

@@ -10,9 +10,10 @@ use crate::args::{Docker, Down, Which};
 use crate::command::up::docker_socket;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner};
+use crate::server_file;
 use crate::terminal::{ask, note, say};
 
-/// How long the process may take to write everything and end.
+/// How long the member may take to close its API.
 const STOP_WAIT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn run(down: Down) -> Result<()> {
@@ -37,8 +38,14 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         }
     }
     if let Some((entry, connection)) = &running {
+        let is_here = connection::entry_of(&data_dir)?.is_some_and(|here| here.is_same(entry));
+        let directory = if is_here { Some(data_dir.clone()) } else { kubeconfig::data_dir_of(&path, entry)? };
         connection.send(Method::POST, "/coracle/v1/shutdown", None, Vec::new()).await?;
         until_gone(connection).await?;
+        if let Some(directory) = directory {
+            // The process removes its containers after it has closed its API.
+            server_file::running(&directory).await?;
+        }
         for (context, _) in kubeconfig::find(&path)?.into_iter().filter(|(_, other)| other.is_same(entry)) {
             kubeconfig::remove(&path, &context)?;
         }
@@ -71,10 +78,20 @@ async fn running(which: &Which, kubeconfig: &Path, data_dir: &Path) -> Result<Op
             candidates.extend(contexts);
         }
     }
+    let mut directories = vec![data_dir.to_owned()];
     for entry in candidates {
         let connection = Connection::to_one(&entry)?;
         if connection.is_alive().await {
             return Ok(Some((entry, connection)));
+        }
+        if which.data_dir.is_none() {
+            directories.extend(kubeconfig::data_dir_of(kubeconfig, &entry)?);
+        }
+    }
+    // A silent member may be stopping, or only slow.
+    for directory in directories {
+        if let Some(running) = server_file::running(&directory).await? {
+            return Ok(Some(running));
         }
     }
     Ok(None)
@@ -93,6 +110,12 @@ async fn until_gone(connection: &Connection) -> Result<()> {
 async fn delete(directory: &Path) -> Result<()> {
     if !directory.exists() {
         return Ok(());
+    }
+    if server_file::running(directory).await?.is_some() {
+        bail!(
+            "another cluster runs on {0}, so its data stays; stop it with `coracle down --data-dir {0}`",
+            directory.display()
+        );
     }
     let (mut left, mut asked) = (50, false);
     // The process that held it may still be writing its last bytes.

@@ -12,11 +12,12 @@ use serde_json::{Value, json};
 
 use crate::args::{Audit, Docker, HostNetwork, Network, Up};
 use crate::background;
-use crate::connection::{self, Connection, ServerFile};
+use crate::connection::{self, Connection};
 use crate::descriptions;
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::progress;
+use crate::server_file::{self, SLOW_STOP};
 use crate::terminal::{interrupted, note, say};
 
 /// The number and interval of the checks before a node port counts as closed.
@@ -64,31 +65,38 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         (None, _) => Some(connection::default_data_dir()?),
     };
     if let Some(directory) = &data_dir
-        && let Some(entry) = connection::entry_of(directory)?
+        && let Some((entry, connection)) = server_file::running(directory).await?
     {
-        let connection = Connection::to(&entry)?;
-        if connection.is_alive().await {
-            return match joining {
-                Some(joining) => meet(&connection, &joining.address).await,
-                None => on_running(&entry, &connection, &manifests).await,
-            };
-        }
+        return match joining {
+            Some(joining) => meet(&connection, &joining.address).await,
+            None => on_running(&entry, &connection, &manifests).await,
+        };
     }
     let cluster = start(&up, joining, data_dir.as_deref()).await?;
     let mut context = None;
     let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, &mut context).await;
-    forget_server(data_dir.as_deref());
-    if data_dir.is_none()
-        && let Some((path, context)) = context
-    {
-        // The cluster is gone for good, and its context with it.
-        kubeconfig::remove(&path, &context)?;
-    }
+    // A cluster in memory is gone for good, and its context with it.
+    let context = context.filter(|_| data_dir.is_none());
+    let forgotten = context.map_or(Ok(()), |(path, context)| kubeconfig::remove(&path, &context));
     let failure = cluster.failure().map(str::to_owned);
-    cluster.shutdown().await;
+    let stopped = stop(cluster).await;
+    server_file::remove(data_dir.as_deref());
     match failure {
         Some(why) => bail!(why),
-        None => result,
+        None => result.and(stopped).and(forgotten),
+    }
+}
+
+/// Shuts the cluster down. A second signal counts only during a slow stop, because `sudo` may repeat the first one.
+async fn stop(cluster: Cluster) -> Result<()> {
+    let impatience = async {
+        tokio::time::sleep(SLOW_STOP).await;
+        note("The node is still stopping. A second Ctrl-C or SIGTERM leaves its containers behind.");
+        interrupted().await;
+    };
+    tokio::select! {
+        () = cluster.shutdown() => Ok(()),
+        () = impatience => bail!("the stop was interrupted; the next `coracle up` takes over the remaining containers"),
     }
 }
 
@@ -107,19 +115,6 @@ async fn meet(connection: &Connection, address: &str) -> Result<()> {
     let (_, met) = connection.json(Method::POST, &path, "application/json", &Value::Null).await?;
     say(&format!("Found {} at {address}; `coracle members` lists the members.", met["name"].as_str().unwrap_or("it")));
     Ok(())
-}
-
-/// Records the API's address in the data directory, for other commands.
-fn write_server(directory: &Path, address: SocketAddr) -> Result<()> {
-    let file = ServerFile { server: server_at(address), pid: std::process::id() };
-    let path = directory.join("server.json");
-    fs::write(&path, serde_json::to_vec(&file)?).with_context(|| format!("cannot write {}", path.display()))
-}
-
-fn forget_server(directory: Option<&Path>) {
-    if let Some(directory) = directory {
-        let _ = fs::remove_file(directory.join("server.json"));
-    }
 }
 
 /// The URL by which this machine reaches an API server that listens at an address.
@@ -229,12 +224,12 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
         tokio::select! {
             started = starting.as_mut() => {
                 if started.is_err() {
-                    forget_server(answering);
+                    server_file::remove(answering);
                 }
                 return Ok(started?);
             }
             () = stop.as_mut() => {
-                forget_server(answering);
+                server_file::remove(answering);
                 bail!("stopped before the cluster was there");
             }
             () = slow.as_mut(), if !told => {
@@ -242,7 +237,7 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
                 say_whom_it_waits_for(data_dir);
                 // This member answers before the others are there, and then commands are wanted most.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
-                    write_server(directory, listen)?;
+                    server_file::write(directory, server_at(listen))?;
                     answering = Some(directory);
                     // The user may need this terminal to start the other members.
                     if up.background.detach && coracle::last_members(directory).is_ok_and(|others| !others.is_empty()) {
@@ -311,7 +306,7 @@ async fn serve(
         servers: Vec::new(),
     };
     if let Some(directory) = data_dir {
-        write_server(directory, address)?;
+        server_file::write(directory, entry.server.clone())?;
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
     let written = kubeconfig::write(&path, &entry, &Owner::new(data_dir))?;

@@ -15,9 +15,7 @@ use crate::{ClusterClock, Error};
 /// Starts the loop of a member's nodes, and the node that runs pods where the member has one.
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<(), Error> {
     let options = &site.settings;
-    let (sender, news) = mpsc::unbounded_channel();
-    let nodes = NodeLoop::new(Arc::clone(&member.process), sender.clone(), news, options.scripts.clone());
-    member.spawn("the node", nodes.run());
+    let sender = start_loop(site, member);
     member.spawn("the signer of certificates", crate::signer::run(Arc::clone(&member.process)));
     if options.nodes.unwrap_or(usize::from(options.clock == ClusterClock::System)) > 0 {
         let joining = join(site, member, &sender).await?;
@@ -29,6 +27,13 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<(), Error>
         }
     }
     Ok(())
+}
+
+/// Starts a loop without nodes, and returns its queue.
+pub(crate) fn start_loop(site: &Site, member: &mut Member) -> mpsc::UnboundedSender<News> {
+    let (sender, news) = mpsc::unbounded_channel();
+    member.spawn_nodes(NodeLoop::new(Arc::clone(&member.process), sender.clone(), news, site.settings.scripts.clone()));
+    sender
 }
 
 #[cfg(not(feature = "wasm"))]
