@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_network::ingress::IngressOptions;
 use coracle_node::Capacity;
 use coracle_node::fake::Script;
 
@@ -70,7 +69,8 @@ pub struct ClusterBuilder {
     pub(crate) dns_address: Option<SocketAddr>,
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) host_network: bool,
-    pub(crate) ingress: IngressOptions,
+    pub(crate) ingress_http: Option<SocketAddr>,
+    pub(crate) ingress_https: Option<SocketAddr>,
     pub(crate) descriptions: Option<fn() -> String>,
     pub(crate) limits: Limits,
     pub(crate) join: Option<JoinOptions>,
@@ -258,6 +258,7 @@ impl ClusterBuilder {
     }
 
     /// Opens the node ports of Services on this address; without it, and without a listening address, they stay closed.
+    #[cfg(feature = "network")]
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.node_port_address = Some(address);
@@ -266,6 +267,7 @@ impl ClusterBuilder {
 
     /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 takes any free one ([`Cluster::dns_address`]). Pods have it without:
     /// WebAssembly pods in the process, containers at the address of the Service `kube-dns`.
+    #[cfg(feature = "network")]
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.dns_address = Some(address);
@@ -273,6 +275,7 @@ impl ClusterBuilder {
     }
 
     /// Adds a resolver for names outside the cluster. Such resolvers replace the machine's own.
+    #[cfg(feature = "network")]
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
         self.dns_upstreams.push(resolver);
@@ -282,6 +285,7 @@ impl ClusterBuilder {
     /// Routes this machine and its containers to the addresses of Services and pods. That needs Linux, and root or a helper
     /// (`host_network_helper`). The cluster installs one nftables table and two routes, and removes them when it stops. Only one process of a
     /// machine can do so. The node condition `coracle.dev/HostNetwork` shows the state.
+    #[cfg(feature = "network")]
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.host_network = true;
@@ -289,16 +293,18 @@ impl ClusterBuilder {
     }
 
     /// Serves Ingresses over HTTP at this address, on every node, as soon as there is one.
+    #[cfg(feature = "network")]
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
-        self.ingress.http = Some(address);
+        self.ingress_http = Some(address);
         self
     }
 
     /// Serves Ingresses over HTTPS at this address, on every node, as soon as there is one.
+    #[cfg(feature = "network")]
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
-        self.ingress.https = Some(address);
+        self.ingress_https = Some(address);
         self
     }
 

@@ -7,21 +7,22 @@ use coracle_api::{Request, Uid};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Now, Rng};
 use coracle_network::dialer::PodPort;
-use coracle_network::dns;
-use coracle_network::ingress::{self, IngressTls};
 use coracle_network::traffic::ServiceTraffic;
-use coracle_network::{Api, Opens, Pods, Range, Responding, scale_to_zero, services};
+use coracle_network::{Api, Pods, Range, Responding, scale_to_zero};
 use coracle_node::runtime::{Connecting, Runtime};
 
+use crate::Error;
 use crate::clock::Clock;
 use crate::member::{Member, Site};
 use crate::node::Nodes;
 use crate::peers::Peers;
 use crate::process::{Process, stopping};
-use crate::{Error, ErrorKind, tls};
 
-/// The host that the certificate for hosts without one names. No client trusts it, and no host has the name.
-const DEFAULT_HOST: &str = "ingress.coracle.invalid";
+#[cfg(feature = "network")]
+mod edge;
+
+#[cfg(feature = "network")]
+use edge::start as start_edge;
 
 /// The nodes of this process, and the members on other machines.
 #[derive(Debug)]
@@ -102,15 +103,7 @@ pub(crate) async fn traffic(process: &Process) -> (Vec<ServiceTraffic>, bool) {
 /// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS
 /// where the member serves it at one of this machine.
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
-    let settings = &site.settings;
     let plane = Arc::clone(&member.process.data_plane);
-    let opens = if site.is_single() { Opens::Always } else { Opens::WhileLeading };
-    if let Some(address) = settings.node_ports() {
-        member.spawn(
-            "the ports of Services",
-            services::serve(Arc::clone(&plane), address, opens, Arc::clone(&site.open_ports)),
-        );
-    }
     let process = Arc::clone(&member.process);
     let gather = move || {
         let process = Arc::clone(&process);
@@ -119,32 +112,13 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
             is_complete.then_some(reports)
         }
     };
-    member.spawn("scale to zero", scale_to_zero::serve(Arc::clone(&plane), gather));
-    let options = settings.ingress;
-    if options.http.is_some() || options.https.is_some() {
-        let tls = IngressTls { provider: tls::server_provider(), default: tls::self_signed(DEFAULT_HOST)? };
-        let serving = ingress::serve(Arc::clone(&plane), options, tls, opens);
-        member.spawn("the sockets of Ingresses", serving.map_err(|error| Error::tls(&error))?);
-    }
-    #[cfg(target_os = "linux")]
-    if settings.host_network {
-        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&site.hands));
-        member.spawn("the host's network", holding);
-    } else {
-        #[cfg(feature = "docker")]
-        if settings.docker.is_some() {
-            member.spawn("the host's network", coracle_network::host_network::leave_alone(Arc::clone(&plane)));
-        }
-    }
-    // Members of one process would want the same address: the first has it.
-    let Some(address) = settings.dns_address.filter(|_| Some(member.id) == site.members().next()) else {
-        return Ok(None);
-    };
-    let failed = |source| Error::new(ErrorKind::Listen, format!("cannot serve the DNS at {address}")).because(source);
-    let server = dns::Server::bind(address).await.map_err(failed)?;
-    let own = server.address().map_err(failed)?;
-    member.spawn("the cluster's DNS", server.serve(plane));
-    Ok(Some(own))
+    member.spawn("scale to zero", scale_to_zero::serve(plane, gather));
+    start_edge(site, member).await
+}
+
+#[cfg(not(feature = "network"))]
+async fn start_edge(_site: &Site, _member: &mut Member) -> Result<Option<SocketAddr>, Error> {
+    Ok(None)
 }
 
 /// Is the helper of another process of this program ([`crate::ClusterBuilder::host_network_helper`]): changes the host's network as the

@@ -34,8 +34,14 @@
 //! ```
 //!
 //! The crate is the production driver around a pure machine. It has the clock, the sockets, the files and the threads, and
-//! decides nothing about Kubernetes. Features: `wasm` (default) runs pods as WebAssembly; `client` gives a `kube::Client`
-//! that is wired to the cluster in the process.
+//! decides nothing about Kubernetes.
+//!
+//! | feature | effect |
+//! | --- | --- |
+//! | `wasm` (default) | runs pods as WebAssembly; includes `network` |
+//! | `docker` | runs pods on Docker Engine; includes `wasm` |
+//! | `network` | serves the ports of Services, Ingresses and DNS, routes the host's network, and finds moved members by multicast DNS |
+//! | `client` | provides an in-process `kube::Client` |
 
 #![cfg_attr(not(feature = "wasm"), allow(dead_code, reason = "what runtimes ask of their host is there without them"))]
 #![cfg_attr(

@@ -2,31 +2,29 @@
 //!
 //! Every node answers for itself: its Wasm pods ask in the process, others over UDP and TCP. Answers come from the same code.
 
-use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICES;
-use coracle_node::runtime::ByteStream;
-use hickory_proto::op::ResponseCode;
-use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
+#[cfg(feature = "edge")]
+mod answer;
+#[cfg(feature = "edge")]
 mod message;
 pub(crate) mod names;
+#[cfg(feature = "edge")]
 mod server;
+#[cfg(feature = "edge")]
 mod upstream;
+#[cfg(feature = "edge")]
 mod zone;
 
-pub(crate) use message::Transport;
-use message::{Question, Read, Reply};
-pub use server::Server;
-#[cfg(target_os = "linux")]
-pub(crate) use server::serve_datagrams;
-pub(crate) use server::serve_stream;
-pub use upstream::Upstream;
-
-use crate::DataPlane;
+#[cfg(feature = "edge")]
+pub(crate) use answer::connect;
+#[cfg(all(feature = "edge", target_os = "linux"))]
+pub(crate) use {answer::answer, message::Transport, server::serve_datagrams};
+#[cfg(feature = "edge")]
+pub use {server::Server, upstream::Upstream};
 
 /// The Service by which pods find the DNS.
 pub(crate) fn service() -> ObjectKey {
@@ -40,85 +38,3 @@ pub fn address(view: &coracle_store::View) -> Option<IpAddr> {
 
 /// The port of DNS.
 pub(crate) const PORT: u16 = 53;
-
-/// The handling of a packet.
-enum Answered {
-    /// These bytes are the answer.
-    At(Vec<u8>),
-    /// It gets none.
-    Never,
-    /// A resolver outside has the answer.
-    Asks(Asks),
-}
-
-/// A question whose answer, or the rest of the answer, a resolver outside has.
-struct Asks {
-    question: Box<Question>,
-    reply: Reply,
-    name: hickory_proto::rr::Name,
-}
-
-impl Asks {
-    async fn answer(self, plane: &DataPlane) -> Option<Vec<u8>> {
-        let Self { question, mut reply, name } = self;
-        let rest = plane.upstream.ask(&name, question.query.query_type()).await;
-        reply.answers.extend(rest.answers);
-        // After an alias the name that was asked for is there.
-        if reply.answers.is_empty() || rest.code == ResponseCode::ServFail {
-            reply.code = rest.code;
-        }
-        reply.authorities = rest.authorities;
-        reply.authoritative = false;
-        question.reply(reply)
-    }
-}
-
-/// Answers one packet as far as this member can alone.
-fn answer_at_once(plane: &DataPlane, packet: &[u8], transport: Transport) -> Answered {
-    let question = match message::read(packet, transport) {
-        Read::Question(question) => question,
-        Read::Reply(bytes) => return Answered::At(bytes),
-        Read::Drop => return Answered::Never,
-    };
-    match answer_here(plane, &question) {
-        (reply, None) => question.reply(reply).map_or(Answered::Never, Answered::At),
-        (reply, Some(name)) => Answered::Asks(Asks { question, reply, name }),
-    }
-}
-
-/// Answers one packet; `None` for a packet that gets no answer.
-pub(crate) async fn answer(plane: &DataPlane, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
-    match answer_at_once(plane, packet, transport) {
-        Answered::At(bytes) => Some(bytes),
-        Answered::Never => None,
-        Answered::Asks(asks) => asks.answer(plane).await,
-    }
-}
-
-/// The zone's reply, and the name that upstream resolvers must answer.
-fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory_proto::rr::Name>) {
-    let query = &question.query;
-    let is_ours = |address: IpAddr| plane.is_in_cluster(address);
-    let found = zone::answer(&plane.view(), query.name(), query.query_type(), is_ours);
-    let is_negative = found.answers.is_empty() && found.elsewhere.is_none();
-    let reply = Reply {
-        code: if found.no_name { ResponseCode::NXDomain } else { ResponseCode::NoError },
-        authoritative: true,
-        answers: found.answers,
-        authorities: if is_negative { zone::authority().into_iter().collect() } else { Vec::new() },
-        additionals: found.additionals,
-    };
-    (reply, found.elsewhere)
-}
-
-/// An in-process connection to the DNS, for a pod that dials its Service.
-pub(crate) fn connect(plane: &Arc<DataPlane>) -> ByteStream {
-    let (ours, theirs) = tokio::io::duplex(64 << 10);
-    let plane = Arc::clone(plane);
-    tokio::spawn(async move { serve_stream(&plane, ours).await });
-    Box::pin(theirs.compat())
-}
-
-fn invalid(why: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
-}

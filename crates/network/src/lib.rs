@@ -1,11 +1,18 @@
 //! The data plane of a member: every way to a pod, a Service or an Ingress.
 //!
 //! The [`dialer`] finds the endpoint behind a name or an address and opens the connection. Machine ports ([`services`]), Ingresses
-//! ([`ingress`]), the cluster's DNS ([`dns`]), the host's network (`host_network`) and clients of the API server ([`tunnel`]) use it. All
+//! (`ingress`), the cluster's DNS ([`dns`]), the host's network (`host_network`) and clients of the API server ([`tunnel`]) use it. All
 //! of them work over one [`DataPlane`].
 //!
 //! This crate reads the state in views and writes only status, Events and the replicas of [`scale_to_zero`], through the API. It does not know consensus, the API
 //! server's handlers or how members talk to each other: the driver gives it [`Pods`] and [`Api`].
+//!
+//! The feature `edge` (default) adds the servers of machine ports, Ingresses and DNS, and the host's network.
+
+#![cfg_attr(
+    not(feature = "edge"),
+    allow(dead_code, unused_imports, reason = "the dialer keeps the parts that the edge uses")
+)]
 
 pub mod accept;
 pub mod carry;
@@ -13,8 +20,9 @@ pub mod dialer;
 pub mod dns;
 mod ending;
 pub mod extension;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "edge", target_os = "linux"))]
 pub mod host_network;
+#[cfg(feature = "edge")]
 pub mod ingress;
 mod plane;
 mod range;

@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Range;
 use crate::dialer::{Addresses, PodPort, Turns};
-use crate::dns::Upstream;
 use crate::scale_to_zero::Scaler;
 use crate::traffic::Traffic;
 
@@ -46,7 +45,8 @@ pub struct DataPlane {
     /// The held connections, and the Deployments that they start.
     pub scaler: Scaler,
     /// The resolvers for names outside the cluster.
-    pub upstream: Upstream,
+    #[cfg(feature = "edge")]
+    pub upstream: crate::dns::Upstream,
     /// Cancelled when the member stops: everything that is served here ends.
     pub shutdown: CancellationToken,
 }

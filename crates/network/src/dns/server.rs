@@ -11,7 +11,8 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{Answered, Transport, answer, answer_at_once, invalid};
+use super::answer::{Answered, answer, answer_at_once, invalid};
+use super::message::Transport;
 use crate::DataPlane;
 use crate::accept;
 

@@ -1,0 +1,50 @@
+//! Starts the parts of the feature `network`: ports of Services, Ingresses, the host's network and the DNS.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use coracle_network::ingress::{self, IngressOptions, IngressTls};
+use coracle_network::{Opens, dns, services};
+
+use crate::member::{Member, Site};
+use crate::{Error, ErrorKind, tls};
+
+/// The host that the certificate for hosts without one names. No client trusts it, and no host has the name.
+const DEFAULT_HOST: &str = "ingress.coracle.invalid";
+
+/// Returns the address of the DNS, if this member serves it on the machine.
+pub(super) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
+    let (settings, plane) = (&site.settings, Arc::clone(&member.process.data_plane));
+    let opens = if site.is_single() { Opens::Always } else { Opens::WhileLeading };
+    if let Some(address) = settings.node_ports() {
+        member.spawn(
+            "the ports of Services",
+            services::serve(Arc::clone(&plane), address, opens, Arc::clone(&site.open_ports)),
+        );
+    }
+    let options = IngressOptions { http: settings.ingress_http, https: settings.ingress_https };
+    if options.http.is_some() || options.https.is_some() {
+        let tls = IngressTls { provider: tls::server_provider(), default: tls::self_signed(DEFAULT_HOST)? };
+        let serving = ingress::serve(Arc::clone(&plane), options, tls, opens);
+        member.spawn("the sockets of Ingresses", serving.map_err(|error| Error::tls(&error))?);
+    }
+    #[cfg(target_os = "linux")]
+    if settings.host_network {
+        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&site.hands));
+        member.spawn("the host's network", holding);
+    } else {
+        #[cfg(feature = "docker")]
+        if settings.docker.is_some() {
+            member.spawn("the host's network", coracle_network::host_network::leave_alone(Arc::clone(&plane)));
+        }
+    }
+    // Members of one process would want the same address: the first has it.
+    let Some(address) = settings.dns_address.filter(|_| Some(member.id) == site.members().next()) else {
+        return Ok(None);
+    };
+    let failed = |source| Error::new(ErrorKind::Listen, format!("cannot serve the DNS at {address}")).because(source);
+    let server = dns::Server::bind(address).await.map_err(failed)?;
+    let own = server.address().map_err(failed)?;
+    member.spawn("the cluster's DNS", server.serve(plane));
+    Ok(Some(own))
+}

@@ -1,0 +1,112 @@
+//! The search for members on the local network, by multicast DNS.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use coracle_raft::MemberId;
+use mdns_sd::{Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
+use tokio::time::{sleep, timeout};
+
+use super::{LOOK_EVERY, Network, until_missing};
+
+/// The service that members announce. The part before `_tcp` has at most 15 characters (RFC 6335).
+const SERVICE: &str = "_coracle._tcp.local.";
+/// How long multicast DNS rests after an error, such as a machine without a network.
+const FAILED_WAIT: Duration = Duration::from_secs(10);
+
+/// Announces this member and listens for the others while one of them is missing.
+pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAddr) {
+    if listening.ip().is_loopback() {
+        return;
+    }
+    loop {
+        until_missing(network).await;
+        match Announcement::begin(network.me, cluster, listening) {
+            Ok(announcement) => {
+                while !network.missing().is_empty() {
+                    match timeout(LOOK_EVERY, announcement.answers.recv_async()).await {
+                        Ok(Ok(ServiceEvent::ServiceResolved(answer))) => announcement.take(network, &answer),
+                        Ok(Err(_)) => break,
+                        Ok(Ok(_)) | Err(_) => {}
+                    }
+                }
+            }
+            Err(error) => {
+                tracing::info!(%error, "members that moved cannot be looked for on the local network");
+                sleep(FAILED_WAIT).await;
+            }
+        }
+    }
+}
+
+/// This member's announcement on the local network, and the answers of others. It ends with the value.
+struct Announcement {
+    daemon: ServiceDaemon,
+    answers: Receiver<ServiceEvent>,
+    cluster: String,
+}
+
+impl Announcement {
+    fn begin(me: MemberId, cluster: &str, listening: SocketAddr) -> mdns_sd::Result<Self> {
+        let name = instance(me, cluster);
+        let host = format!("coracle-{name}.local.");
+        let auto = listening.ip().is_unspecified();
+        let address = if auto { String::new() } else { listening.ip().to_string() };
+        let properties: &[(&str, &str)] = &[];
+        let mut service = ServiceInfo::new(SERVICE, &name, &host, address, listening.port(), properties)?;
+        if auto {
+            service = service.enable_addr_auto();
+        }
+        // The name holds the member's id and its cluster, so no other machine has the name.
+        service.set_requires_probe(false);
+        let daemon = ServiceDaemon::new()?;
+        let answers = daemon.browse(SERVICE)?;
+        let announcement = Self { daemon, answers, cluster: cluster.to_owned() };
+        announcement.daemon.set_ip_check_interval(1)?;
+        announcement.daemon.register(service)?;
+        Ok(announcement)
+    }
+
+    fn take(&self, network: &Network, answer: &ResolvedService) {
+        let Some(member) = member_of(answer.get_fullname(), &self.cluster) else { return };
+        let port = answer.get_port();
+        let addresses = answer.get_addresses().iter().map(|address| SocketAddr::new(address.to_ip_addr(), port));
+        network.heard(member, addresses.map(|address| address.to_string()));
+    }
+}
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        // The daemon's thread says goodbye for this member, and ends.
+        let _ = self.daemon.shutdown();
+    }
+}
+
+/// The name of a member's announcement: its id and its cluster.
+fn instance(member: MemberId, cluster: &str) -> String {
+    format!("{}-{cluster}", member.0)
+}
+
+/// The member that an announcement names, if it is of this cluster.
+fn member_of(name: &str, cluster: &str) -> Option<MemberId> {
+    let (id, other) = name.strip_suffix(SERVICE)?.strip_suffix('.')?.split_once('-')?;
+    (other == cluster).then(|| id.parse().ok().map(MemberId))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_announcement_names_its_member_to_members_of_its_cluster_alone() {
+        let name = format!("{}.{SERVICE}", instance(MemberId(3), "6b0a91"));
+        assert_eq!(name, "3-6b0a91._coracle._tcp.local.");
+        assert_eq!(member_of(&name, "6b0a91"), Some(MemberId(3)));
+        assert_eq!(member_of(&name, "ffffff"), None);
+        for strange in
+            ["", "3", "-6b0a91._coracle._tcp.local.", "printer._ipp._tcp.local.", "x-6b0a91._coracle._tcp.local."]
+        {
+            assert_eq!(member_of(strange, "6b0a91"), None, "{strange}");
+        }
+    }
+}
