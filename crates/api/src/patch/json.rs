@@ -27,7 +27,7 @@ pub fn json_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
     json_patch_traced(value, patch).map_err(|(error, _)| error)
 }
 
-/// Like [`json_patch`]. An error comes with the operation that failed, if a well-formed one did.
+/// Like [`json_patch()`]. An error comes with the operation that failed, if a well-formed one did.
 pub fn json_patch_traced<'p>(value: &Value, patch: &'p Value) -> Result<Value, (PatchError, Option<&'p Value>)> {
     let operations = match patch {
         Value::Array(operations) => operations.as_slice(),
