@@ -62,7 +62,7 @@ const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
 
 /// How long a shutdown waits for a task.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
-/// How long it waits for the node. A busy Docker Engine takes a second to remove a container, and the systemd unit allows 90 seconds.
+/// How long it waits for the node. A busy Docker Engine removes containers slowly, and the systemd unit allows 90 seconds.
 const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 
 /// The parts that the members of a process share.
