@@ -6,6 +6,7 @@ use crate::tests;
 tests! {
     any_member_answers_and_any_of_them_may_lead: [Kubectl],
     stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another: [Kubectl],
+    up_and_down_find_a_process_whose_first_member_is_stopped: [],
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
@@ -56,6 +57,15 @@ fn stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another() {
     assert!(stopped.stderr.contains("`coracle kubeconfig --server 1` switches"), "{stopped:?}");
     cluster.coracle(&["kubeconfig", "--server", "1"]).ok();
     cluster.kubectl("get namespaces");
+}
+
+fn up_and_down_find_a_process_whose_first_member_is_stopped() {
+    let mut cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
+    cluster.coracle(&["members", "stop", "1"]).ok();
+    let again = cluster.coracle(&["up", "--data-dir", "data"]).ok();
+    assert!(again.starts_with(&format!("The cluster runs already, at https://{}.", servers(&cluster)[1])), "{again}");
+    assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
+    assert!(cluster.ended().success());
 }
 
 /// The address of each member, as `coracle up` says.

@@ -59,7 +59,7 @@ pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
     let what = || format!("cannot read {}", data_dir.display());
     let ca_certificate = read("ca.crt").with_context(what)?;
     let token = read("admin.token").with_context(what)?.trim().to_owned();
-    Ok(Some(Entry { server: server.server, ca_certificate, token, servers: Vec::new() }))
+    Ok(Some(Entry { server: server.server, ca_certificate, token, servers: server.others }))
 }
 
 /// A client of the cluster that a command is about.

@@ -26,6 +26,9 @@ static LOCKED: Mutex<Option<File>> = Mutex::new(None);
 pub(crate) struct ServerFile {
     /// `https://127.0.0.1:6443`
     pub(crate) server: String,
+    /// The URLs of the process's other members. They answer while the first member is stopped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) others: Vec<String>,
     /// The member's process.
     pub(crate) pid: u32,
 }
@@ -41,9 +44,9 @@ pub(crate) fn read(data_dir: &Path) -> Result<Option<ServerFile>> {
     serde_json::from_str(&text).map(Some).with_context(|| format!("{} is damaged", path.display()))
 }
 
-/// Records this process and the URL of its API.
-pub(crate) fn write(data_dir: &Path, server: String) -> Result<()> {
-    let (path, text) = (path(data_dir), serde_json::to_vec(&ServerFile { server, pid: std::process::id() })?);
+/// Records this process and the URLs of its members.
+pub(crate) fn write(data_dir: &Path, server: String, others: Vec<String>) -> Result<()> {
+    let (path, text) = (path(data_dir), serde_json::to_vec(&ServerFile { server, others, pid: std::process::id() })?);
     let mut locked = LOCKED.lock().unwrap_or_else(PoisonError::into_inner);
     // Windows lets no handle write a locked file, or read one with an exclusive lock.
     *locked = None;
@@ -96,7 +99,7 @@ mod tests {
     #[test]
     fn a_living_process_locks_its_file_and_a_killed_one_does_not() {
         let (living, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        write(living.path(), "https://127.0.0.1:6443".into()).unwrap();
+        write(living.path(), "https://127.0.0.1:6443".into(), Vec::new()).unwrap();
         fs::copy(path(living.path()), path(killed.path())).unwrap();
         assert!(is_locked(living.path()) && !is_locked(killed.path()));
     }

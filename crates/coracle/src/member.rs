@@ -11,7 +11,7 @@ use std::time::Duration;
 use coracle_api::UserInfo;
 use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
 use coracle_base::Rng;
-use coracle_disk::{BackupSource, DataDirectory, MemoryDisk, Wal};
+use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions};
 use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Turns};
@@ -103,6 +103,8 @@ pub(crate) struct Member {
     pub(crate) leads: watch::Receiver<bool>,
     brain: JoinHandle<()>,
     tasks: Vec<Task>,
+    /// The lock of its log, unless its state is in memory.
+    lock: Option<LogLock>,
 }
 
 /// A task that lives as long as its member.
@@ -213,9 +215,11 @@ impl Member {
         let store = plane_options.store.clone();
         let (brain, inputs) = mpsc::channel(brain::INPUTS_MAX);
         let (urgent, urgent_inputs) = mpsc::channel(brain::URGENT_MAX);
+        let mut lock = None;
         let (disk, restored) = match (site.directory_of(id), site.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
+                lock = Some(opened.log.lock());
                 let brain = urgent.clone();
                 let told = move |event: coracle_disk::Event| drop(brain.blocking_send(Message::from(event)));
                 (Disk::File(Wal::start(directory, opened.log, told)?), opened.restored)
@@ -324,7 +328,7 @@ impl Member {
             waits: Waits::default(),
         };
         let brain = place(brain, site.settings.clock)?;
-        Ok(Self { id, process, leads: leading, brain, tasks: Vec::new() })
+        Ok(Self { id, process, leads: leading, brain, tasks: Vec::new(), lock })
     }
 
     /// Starts a task that lives as long as the member. When a defect ends the task, the member stops and says so: without the task it would
@@ -335,7 +339,13 @@ impl Member {
 
     /// Starts the loop of the member's nodes, as [`Self::spawn`] starts other tasks.
     pub(crate) fn spawn_nodes(&mut self, nodes: NodeLoop) {
-        self.watch("the node", Box::pin(nodes.run()), NODE_SHUTDOWN_WAIT);
+        // A stopping node removes containers and files after the log has closed. A new start would lose its own to that cleanup.
+        let lock = self.lock.clone();
+        let run = async move {
+            nodes.run().await;
+            drop(lock);
+        };
+        self.watch("the node", Box::pin(run), NODE_SHUTDOWN_WAIT);
     }
 
     fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {

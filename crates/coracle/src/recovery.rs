@@ -153,7 +153,7 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// When the directory is not a cluster's, or cannot be deleted.
+/// When the directory is not a cluster's, is in use, or cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     coracle_disk::delete_data(directory).map_err(Error::from)
 }
@@ -163,9 +163,10 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// When the Engine is unreachable or fails to delete a file.
+/// When the directory is missing or in use, or when the Engine is unreachable or fails to delete a file.
 #[cfg(feature = "docker")]
 pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
+    let _locks = coracle_disk::lock_members(directory)?;
     for folder in ["docker", crate::volumes::VOLUMES] {
         let removed = coracle_runtime_docker::remove_files(socket.to_owned(), directory.join(folder)).await;
         removed.map_err(|why| Error::new(ErrorKind::DataDirectory, format!("the files of containers stay: {why}")))?;

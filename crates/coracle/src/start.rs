@@ -141,6 +141,16 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
         members.insert(id, member);
     }
     let cluster = Cluster::new(Arc::clone(&site), members);
+    if let Err(error) = complete(&site, &cluster, listeners).await {
+        // The caller may try again at once, and needs the directory and the address for that.
+        cluster.shutdown().await;
+        return Err(error);
+    }
+    Ok(cluster)
+}
+
+/// Waits for the bootstrap, and starts all other parts of the members.
+async fn complete(site: &Site, cluster: &Cluster, mut listeners: Listeners) -> Result<(), Error> {
     cluster.until_bootstrapped(site.settings.start_timeout.unwrap_or(START_WAIT)).await?;
     cluster.list_members().await?;
     let asked = &site.settings.cluster_settings;
@@ -151,8 +161,7 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
     for id in site.members() {
         cluster.complete(id, listeners.remove(&id)).await?;
     }
-    fake_nodes::make(&site.settings, &cluster.process()).await?;
-    Ok(cluster)
+    fake_nodes::make(&site.settings, &cluster.process()).await
 }
 
 /// Whether the bootstrap has created the objects that members and nodes read at their start. The cluster is then usable. The list of members

@@ -15,7 +15,7 @@ use crate::{Error, ErrorKind};
 
 mod whole;
 
-pub use whole::{check_vacant, create_whole, delete_data, rotate_keys};
+pub use whole::{check_vacant, create_whole, delete_data, lock_members, rotate_keys};
 #[cfg(test)]
 pub(crate) use whole::{create_whole_on, delete_data_on, rotate_keys_on};
 

@@ -54,7 +54,7 @@ pub(crate) trait File: Read + Write + Seek + Debug + Send {
 }
 
 /// Lives for as long as this process has a file to itself.
-pub(crate) type Lock = Box<dyn Debug + Send>;
+pub(crate) type Lock = Box<dyn Debug + Send + Sync>;
 
 /// The file system of this machine.
 #[derive(Debug)]

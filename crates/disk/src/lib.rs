@@ -14,8 +14,10 @@ mod seal;
 mod wal;
 
 pub use backup::{BackupContents, BackupHead, BackupKey, BackupPieces, BackupSource, read_backup, write_backup};
-pub use data_directory::{DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, rotate_keys};
+pub use data_directory::{
+    DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members, rotate_keys,
+};
 pub use error::{Error, ErrorKind};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;
-pub use wal::{Event, Found, LogFile, Opened, Saving, Snapshots, Wal, begin_anew, lock, open, prepare};
+pub use wal::{Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Wal, begin_anew, lock, open, prepare};

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -15,14 +16,15 @@ use coracle_raft::{HardState, MemberId, PersistId, Restored, SnapshotMark, Snaps
 
 use crate::data_directory::{DataDirectory, Life, MARK};
 use crate::error::Advised;
+use crate::files::{Files, folder_of, make_folders};
 use crate::{Error, ErrorKind};
 
 mod file;
 mod frame;
 mod records;
 
-pub use file::LogFile;
 use file::{Contents, FORMAT, ReadError};
+pub use file::{LogFile, LogLock};
 use records::Head;
 
 /// The folder of the snapshots.
@@ -185,10 +187,16 @@ fn thread(
 ///
 /// When another process has it, or the folder cannot be written.
 pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
-    let path = directory.log_path();
-    let locked = LogFile::lock(directory.files(), &path).map_err(|source| Error::file("open", &path, source))?;
+    let (files, path) = (directory.files(), directory.log_path());
+    make_folders(&**files, folder_of(&path)).map_err(|source| Error::file("open", &path, source))?;
+    Ok(LogFile::new(files, &path, lock_at(&**files, &path)?))
+}
+
+/// Locks the log at `path` without reading it, so without the directory's keys.
+pub(crate) fn lock_at(files: &dyn Files, path: &Path) -> Result<LogLock, Error> {
+    let locked = LogLock::take(files, path).map_err(|source| Error::file("open", path, source))?;
     locked.ok_or_else(|| {
-        let message = format!("{} is in use by another process", directory.path().display());
+        let message = format!("{} is in use by another process", folder_of(path).display());
         Error::new(ErrorKind::Unusable, message)
     })
 }

@@ -160,12 +160,7 @@ fn glob_matches(glob: &str, part: &str) -> bool {
 
 /// The Secrets that a pod pulls with.
 pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
-    pod.spec()
-        .image_pull_secrets
-        .iter()
-        .flatten()
-        .filter_map(|secret| secret.name.as_deref())
-        .filter(|name| !name.is_empty())
+    pod.spec().image_pull_secrets.iter().flatten().map(|secret| secret.name.as_str()).filter(|name| !name.is_empty())
 }
 
 /// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.

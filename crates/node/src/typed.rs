@@ -51,8 +51,7 @@ objects! {
     }
 
     struct LocalObjectReference {
-        /// A stored pod may hold a null here, copied from its ServiceAccount.
-        name: Option<String>,
+        name: String,
     }
 
     struct PodReadinessGate {

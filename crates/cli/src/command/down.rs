@@ -70,7 +70,9 @@ fn is_same(one: &Path, other: &Path) -> bool {
 async fn running(which: &Which, kubeconfig: &Path, data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
     let mut candidates: Vec<Entry> = connection::entry_of(data_dir)?.into_iter().collect();
     if which.data_dir.is_none() {
-        let contexts = kubeconfig::find(kubeconfig)?.into_iter().map(|(_, entry)| entry).take(1);
+        // A context's other servers may be other machines, which must keep running.
+        let contexts = kubeconfig::find(kubeconfig)?.into_iter().take(1);
+        let contexts = contexts.map(|(_, entry)| Entry { servers: Vec::new(), ..entry });
         // A file that the user names says which cluster is meant.
         if which.kubeconfig.is_some() {
             candidates.splice(0..0, contexts);
@@ -80,7 +82,7 @@ async fn running(which: &Which, kubeconfig: &Path, data_dir: &Path) -> Result<Op
     }
     let mut directories = vec![data_dir.to_owned()];
     for entry in candidates {
-        let connection = Connection::to_one(&entry)?;
+        let connection = Connection::to(&entry)?;
         if connection.is_alive().await {
             return Ok(Some((entry, connection)));
         }

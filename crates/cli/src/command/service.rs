@@ -87,7 +87,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
 /// The id of the process that serves a data directory.
 async fn answering(data_dir: &Path) -> Option<String> {
     let (server, entry) = (crate::server_file::read(data_dir).ok()??, connection::entry_of(data_dir).ok()??);
-    Connection::to_one(&entry).ok()?.is_alive().await.then(|| server.pid.to_string())
+    Connection::to(&entry).ok()?.is_alive().await.then(|| server.pid.to_string())
 }
 
 fn status(manager: Manager) -> Result<()> {

@@ -65,11 +65,11 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         (None, _) => Some(connection::default_data_dir()?),
     };
     if let Some(directory) = &data_dir
-        && let Some((entry, connection)) = server_file::running(directory).await?
+        && let Some((_, connection)) = server_file::running(directory).await?
     {
         return match joining {
             Some(joining) => meet(&connection, &joining.address).await,
-            None => on_running(&entry, &connection, &manifests).await,
+            None => on_running(&connection, &manifests).await,
         };
     }
     let cluster = start(&up, joining, data_dir.as_deref()).await?;
@@ -101,12 +101,12 @@ async fn stop(cluster: Cluster) -> Result<()> {
 }
 
 /// Only applies the manifests, because the cluster already runs.
-async fn on_running(entry: &Entry, connection: &Connection, manifests: &Manifests) -> Result<()> {
-    say(&format!("The cluster runs already, at {}.", entry.server));
+async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()> {
+    say(&format!("The cluster runs already, at {}.", connection.server()));
     import(connection, manifests).await?;
     apply(connection, manifests).await?;
     progress::until_ready(connection, &manifests.objects, std::future::pending()).await?;
-    reach(connection, &entry.server, None).await
+    reach(connection, connection.server(), None).await
 }
 
 /// Gives a running member the address of a peer that it cannot find.
@@ -237,7 +237,7 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
                 say_whom_it_waits_for(data_dir);
                 // This member answers before the others are there, and then commands are wanted most.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
-                    server_file::write(directory, server_at(listen))?;
+                    server_file::write(directory, server_at(listen), Vec::new())?;
                     answering = Some(directory);
                     // The user may need this terminal to start the other members.
                     if up.background.detach && coracle::last_members(directory).is_ok_and(|others| !others.is_empty()) {
@@ -305,17 +305,17 @@ async fn serve(
         token: cluster.token().to_owned(),
         servers: Vec::new(),
     };
+    let others = cluster.members().into_iter().skip(1);
+    let others: Vec<_> = others.filter_map(|id| Some((id, server_at(cluster.member(id).address()?)))).collect();
     if let Some(directory) = data_dir {
-        server_file::write(directory, entry.server.clone())?;
+        server_file::write(directory, entry.server.clone(), others.iter().map(|(_, server)| server.clone()).collect())?;
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
     let written = kubeconfig::write(&path, &entry, &Owner::new(data_dir))?;
     *context = Some((path.clone(), written.context.clone()));
     say(&format!("Coracle {} serves Kubernetes at {}.", env!("CARGO_PKG_VERSION"), entry.server));
-    for id in cluster.members().into_iter().skip(1) {
-        if let Some(address) = cluster.member(id).address() {
-            say(&format!("Member {id} serves it at {}.", server_at(address)));
-        }
+    for (id, server) in others {
+        say(&format!("Member {id} serves it at {server}."));
     }
     if let Some(address) = cluster.dns_address() {
         say(&format!("The cluster's DNS is served at {address}."));

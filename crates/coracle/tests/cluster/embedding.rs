@@ -52,6 +52,36 @@ async fn a_data_directory_belongs_to_one_cluster_at_a_time() {
     without_nodes().data_dir(directory.path()).start().await.unwrap().shutdown().await;
 }
 
+#[cfg(feature = "network")]
+#[tokio::test]
+async fn a_failed_start_gives_the_data_directory_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let builder = || without_nodes().data_dir(directory.path()).fake_nodes(1);
+    let error = builder().dns_address(taken.local_addr().unwrap()).start().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Listen);
+    builder().start().await.unwrap().shutdown().await;
+}
+
+#[tokio::test]
+async fn the_data_of_a_running_cluster_cannot_be_deleted() {
+    for members in [1, 3] {
+        let folder = tempfile::tempdir().unwrap();
+        let data = folder.path().join("data");
+        let cluster = without_nodes().members(members).data_dir(&data).start().await.unwrap();
+        let error = coracle::delete_data(&data).unwrap_err();
+        assert!(error.to_string().ends_with("is in use by another process"), "{error}");
+        #[cfg(feature = "docker")]
+        {
+            let error = coracle::delete_container_files(&data, &folder.path().join("docker.sock")).await.unwrap_err();
+            assert!(error.to_string().ends_with("is in use by another process"), "{error}");
+        }
+        cluster.shutdown().await;
+        coracle::delete_data(&data).unwrap();
+        assert!(!data.exists());
+    }
+}
+
 #[tokio::test]
 async fn a_shutdown_gives_the_address_back() {
     let cluster = without_nodes().listen(([127, 0, 0, 1], 0).into()).start().await.unwrap();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{DataDirectory, LOG, MARK, POINTER, key_file};
 use crate::files::{Files, UNFINISHED, folder_of, machine, make_folders};
-use crate::wal::{SNAPSHOTS, lock};
+use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
 use crate::{Error, ErrorKind};
 
 /// The private keys that a directory has, sealed.
@@ -121,11 +121,27 @@ fn sealed_files(directory: &DataDirectory) -> Result<Vec<String>, Error> {
     Ok(found)
 }
 
+/// Locks the log of each member in a data directory. No member can start there until the locks are dropped.
+///
+/// # Errors
+///
+/// When the directory is in use, or cannot be read or written.
+pub fn lock_members(directory: &Path) -> Result<Vec<LogLock>, Error> {
+    lock_members_on(&*machine(), directory)
+}
+
+fn lock_members_on(files: &dyn Files, directory: &Path) -> Result<Vec<LogLock>, Error> {
+    let names = files.list(directory).map_err(|source| Error::file("read", directory, source))?;
+    let members = names.iter().filter(|name| name.starts_with(MEMBER)).map(|name| directory.join(name));
+    let logs = members.chain([directory.to_owned()]).map(|folder| folder.join(LOG));
+    logs.filter(|log| files.is_there(log)).map(|log| lock_at(files, &log)).collect()
+}
+
 /// Deletes a cluster's data directory and its keys, and nothing that is no such directory.
 ///
 /// # Errors
 ///
-/// When the directory is not a cluster's, or cannot be deleted.
+/// When the directory is not a cluster's, is in use, or cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     delete_data_on(&*machine(), directory)
 }
@@ -135,6 +151,7 @@ pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), 
         let message = format!("{} is not deleted: it is no data directory of a cluster", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
+    let _locks = lock_members_on(files, directory)?;
     remove_all(files, directory)
 }
 

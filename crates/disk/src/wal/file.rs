@@ -14,7 +14,7 @@ use coracle_raft::{Restored, SnapshotMark, WalBatch};
 
 use super::frame::{SECTOR, Scan, frame};
 use super::records::{self, Head};
-use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of, make_folders};
+use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of};
 use crate::seal::Sealer;
 
 /// The first bytes of the file, before its format number.
@@ -63,13 +63,26 @@ struct Place {
     last: u64,
 }
 
+/// The lock of a member's log. No other start, recovery or deletion can use the member's folder until the last clone is dropped.
+#[derive(Clone, Debug)]
+pub struct LogLock {
+    _file: Arc<Lock>,
+}
+
+impl LogLock {
+    /// Locks the log at `path`, in a folder that exists. `None` when the log is in use.
+    pub(super) fn take(files: &dyn Files, path: &Path) -> io::Result<Option<Self>> {
+        Ok(files.lock(&path.with_extension("lock"))?.map(|file| Self { _file: Arc::new(file) }))
+    }
+}
+
 /// The file, which one process at a time has.
 #[derive(Debug)]
 pub struct LogFile {
     files: Arc<dyn Files>,
     path: PathBuf,
     /// Held for as long as this lives; the log itself is replaced when it is written anew.
-    _lock: Lock,
+    lock: LogLock,
     out: Option<Box<dyn File>>,
     head: Head,
     places: VecDeque<Place>,
@@ -94,14 +107,12 @@ struct New {
 }
 
 impl LogFile {
-    /// Takes the file for this process; `None` when another one has it. It need not be there.
-    pub(super) fn lock(files: &Arc<dyn Files>, path: &Path) -> io::Result<Option<Self>> {
-        make_folders(&**files, folder_of(path))?;
-        let lock = files.lock(&path.with_extension("lock"))?;
-        Ok(lock.map(|lock| Self {
+    /// The locked file at `path`, which need not exist.
+    pub(super) fn new(files: &Arc<dyn Files>, path: &Path, lock: LogLock) -> Self {
+        Self {
             files: Arc::clone(files),
             path: path.to_owned(),
-            _lock: lock,
+            lock,
             out: None,
             head: Head::default(),
             places: VecDeque::new(),
@@ -110,7 +121,12 @@ impl LogFile {
             end: 0,
             ahead: 0,
             terms: VecDeque::new(),
-        }))
+        }
+    }
+
+    /// The file's lock, for work in the member's folder that outlasts the log.
+    pub fn lock(&self) -> LogLock {
+        self.lock.clone()
     }
 
     /// Everything in it; `None` when it is not there or has nothing. Later writes follow these contents.
