@@ -7,6 +7,7 @@ tests! {
     any_member_answers_and_any_of_them_may_lead: [Kubectl],
     stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another: [Kubectl],
     up_and_down_find_a_process_whose_first_member_is_stopped: [],
+    the_last_running_member_of_a_process_cannot_be_stopped: [],
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
@@ -65,6 +66,16 @@ fn up_and_down_find_a_process_whose_first_member_is_stopped() {
     let again = cluster.coracle(&["up", "--data-dir", "data"]).ok();
     assert!(again.starts_with(&format!("The cluster runs already, at https://{}.", servers(&cluster)[1])), "{again}");
     assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
+    assert!(cluster.ended().success());
+}
+
+fn the_last_running_member_of_a_process_cannot_be_stopped() {
+    let mut cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
+    let stop = |id| cluster.coracle(&["members", "stop", id, "--data-dir", "data"]);
+    stop("1").ok();
+    stop("2").ok();
+    assert_eq!(stop("3").fails(), "error: member 3 is the last one that runs; `coracle down` stops it\n");
+    cluster.coracle(&["down", "--kubeconfig", "kubeconfig"]).ok();
     assert!(cluster.ended().success());
 }
 

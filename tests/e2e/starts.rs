@@ -15,6 +15,7 @@ tests! {
     a_new_toleration_comes_with_a_note_about_the_pods_that_exist: [],
     commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
     down_deletes_no_data_of_another_running_cluster: [],
+    down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
     a_pull_without_a_configuration_of_docker_warns_of_nothing: [Kubectl],
 }
 
@@ -124,6 +125,20 @@ fn down_deletes_no_data_of_another_running_cluster() {
     let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
     assert!(refused.starts_with("error: another cluster runs on "), "{refused}");
     assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
+}
+
+fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one() {
+    let (mut kept, mut named) = (Cluster::up(), Cluster::up());
+    let usual = named.path(".local/share");
+    std::fs::create_dir_all(&usual).expect("a folder is made");
+    std::os::unix::fs::symlink(kept.data_dir(), usual.join("coracle")).expect("a link is made");
+    named.signal("INT");
+    let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
+    assert!(refused.starts_with("error: the cluster has its data in "), "{refused}");
+    assert_eq!(named.coracle(&["down", "--kubeconfig", "kubeconfig"]).ok(), "No cluster was running.\n");
+    named.write("empty", "apiVersion: v1\nkind: Config\n");
+    assert_eq!(named.coracle(&["down", "--kubeconfig", "empty"]).ok(), "No cluster was running.\n");
+    assert!(kept.has_ended().is_none() && kept.data_dir().join("ca.crt").exists());
 }
 
 fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {

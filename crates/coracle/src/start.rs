@@ -14,7 +14,7 @@ use coracle_engine::MemberRecord;
 use coracle_network::host_network::Hands;
 use coracle_raft::MemberId;
 use coracle_store::View;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -130,23 +130,33 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
 /// Starts the members of a process: first their brains, and their other parts once the cluster can be used.
 async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Cluster, Error> {
     let mut members = BTreeMap::new();
-    for id in site.members() {
-        let mut member = Member::begin(&site, id, listeners.get(&id).map(|(_, address)| *address))?;
-        // This member can answer nothing before it hears its remote peers.
-        if site.peers.network().is_some()
-            && let Some((listener, address)) = listeners.remove(&id)
-        {
-            member.serve(&site, listener, address)?;
-        }
-        members.insert(id, member);
+    // After a failure the caller may try again at once, and needs the directory and the address for that.
+    if let Err(error) = begin(&site, &mut members, &mut listeners) {
+        site.shutdown.cancel();
+        join_all(members.into_values().map(|member| member.stop(&site))).await;
+        return Err(error);
     }
     let cluster = Cluster::new(Arc::clone(&site), members);
     if let Err(error) = complete(&site, &cluster, listeners).await {
-        // The caller may try again at once, and needs the directory and the address for that.
         cluster.shutdown().await;
         return Err(error);
     }
     Ok(cluster)
+}
+
+/// Starts each member's brain. After a failure, `members` holds those that run.
+fn begin(site: &Site, members: &mut BTreeMap<MemberId, Member>, listeners: &mut Listeners) -> Result<(), Error> {
+    for id in site.members() {
+        let member = Member::begin(site, id, listeners.get(&id).map(|(_, address)| *address))?;
+        let member = members.entry(id).or_insert(member);
+        // This member can answer nothing before it hears its remote peers.
+        if site.peers.network().is_some()
+            && let Some((listener, address)) = listeners.remove(&id)
+        {
+            member.serve(site, listener, address)?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits for the bootstrap, and starts all other parts of the members.

@@ -22,14 +22,17 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         Some(directory) => directory.clone(),
         None => connection::default_data_dir()?,
     };
-    let running = running(&down.which, &path, &data_dir).await?;
+    let context = context(&down.which, &path)?;
+    // A file that the user names says which cluster is meant, even if that cluster is silent or its context is gone.
+    let is_named = down.which.kubeconfig.is_some() && down.which.data_dir.is_none();
+    let running = running((!is_named).then_some(&data_dir), &path, context.as_ref()).await?;
     if down.delete_data
         && down.which.data_dir.is_none()
-        && let Some((entry, _)) = &running
+        && let Some(entry) = context.as_ref().filter(|_| is_named).or(running.as_ref().map(|(entry, _)| entry))
         && let Some(other) = kubeconfig::data_dir_of(&path, entry)?.filter(|other| !is_same(other, &data_dir))
     {
         let other = other.display();
-        bail!("the running cluster has its data in {other}: name it with --data-dir; with sudo where sudo started it");
+        bail!("the cluster has its data in {other}: name it with --data-dir; with sudo where sudo started it");
     }
     if down.delete_data && !down.yes && data_dir.exists() {
         let question = format!("Delete the cluster's data in {}?", data_dir.display());
@@ -66,33 +69,32 @@ fn is_same(one: &Path, other: &Path) -> bool {
         || std::fs::canonicalize(one).is_ok_and(|one| std::fs::canonicalize(other).is_ok_and(|other| one == other))
 }
 
-/// The cluster to stop: the one on the data directory. If the user named no directory, the kubeconfig's cluster also counts.
-async fn running(which: &Which, kubeconfig: &Path, data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
-    let mut candidates: Vec<Entry> = connection::entry_of(data_dir)?.into_iter().collect();
-    if which.data_dir.is_none() {
-        // A context's other servers may be other machines, which must keep running.
-        let contexts = kubeconfig::find(kubeconfig)?.into_iter().take(1);
-        let contexts = contexts.map(|(_, entry)| Entry { servers: Vec::new(), ..entry });
-        // A file that the user names says which cluster is meant.
-        if which.kubeconfig.is_some() {
-            candidates.splice(0..0, contexts);
-        } else {
-            candidates.extend(contexts);
-        }
+/// The kubeconfig's cluster, unless the user named a data directory.
+fn context(which: &Which, kubeconfig: &Path) -> Result<Option<Entry>> {
+    if which.data_dir.is_some() {
+        return Ok(None);
     }
-    let mut directories = vec![data_dir.to_owned()];
-    for entry in candidates {
+    // The context's other servers may be other machines, which must keep running.
+    Ok(kubeconfig::find(kubeconfig)?.into_iter().next().map(|(_, entry)| Entry { servers: Vec::new(), ..entry }))
+}
+
+/// The cluster to stop: the one on `data_dir`, or else the one of `context`.
+async fn running(
+    data_dir: Option<&Path>,
+    kubeconfig: &Path,
+    context: Option<&Entry>,
+) -> Result<Option<(Entry, Connection)>> {
+    let here = data_dir.map(connection::entry_of).transpose()?.flatten();
+    for entry in here.into_iter().chain(context.cloned()) {
         let connection = Connection::to(&entry)?;
         if connection.is_alive().await {
             return Ok(Some((entry, connection)));
         }
-        if which.data_dir.is_none() {
-            directories.extend(kubeconfig::data_dir_of(kubeconfig, &entry)?);
-        }
     }
+    let of_context = context.map(|entry| kubeconfig::data_dir_of(kubeconfig, entry)).transpose()?.flatten();
     // A silent member may be stopping, or only slow.
-    for directory in directories {
-        if let Some(running) = server_file::running(&directory).await? {
+    for directory in data_dir.into_iter().chain(of_context.as_deref()) {
+        if let Some(running) = server_file::running(directory).await? {
             return Ok(Some(running));
         }
     }
@@ -119,6 +121,8 @@ async fn delete(directory: &Path) -> Result<()> {
             directory.display()
         );
     }
+    // After an interrupted deletion, this file would send the next `down` to a missing certificate.
+    server_file::remove(Some(directory));
     let (mut left, mut asked) = (50, false);
     // The process that held it may still be writing its last bytes.
     while let Err(error) = coracle::delete_data(directory) {

@@ -235,6 +235,12 @@ fn stop_soon(process: &Arc<Process>) {
 async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> Result<Response<Body>, Status> {
     let member = named_member(&process.view(), parts)?;
     let Some(network) = process.peers.network() else {
+        // Without a running member, no request could start one or end the process.
+        let runs_beside = |other: &MemberRecord| other.id != member.id && !process.peers.is_away(other.id);
+        if !MemberRecord::all(&process.view()).iter().any(runs_beside) {
+            let id = member.id.0;
+            return Err(Status::bad_request(format!("member {id} is the last one that runs; `coracle down` stops it")));
+        }
         order(process, Order::Stop(member.id), &member)?;
         return Ok(json_response(&json!({})));
     };

@@ -57,10 +57,22 @@ async fn a_data_directory_belongs_to_one_cluster_at_a_time() {
 async fn a_failed_start_gives_the_data_directory_back() {
     let directory = tempfile::tempdir().unwrap();
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let builder = || without_nodes().data_dir(directory.path()).fake_nodes(1);
-    let error = builder().dns_address(taken.local_addr().unwrap()).start().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Listen);
+    let builder = without_nodes().data_dir(directory.path()).fake_nodes(1).dns_address(taken.local_addr().unwrap());
+    assert_eq!(builder.start().await.unwrap_err().kind(), ErrorKind::Listen);
+    // The test does not yield, so no leftover task can release the lock in between.
+    coracle::delete_data(directory.path()).unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_start_stops_those_before_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = || without_nodes().members(3).data_dir(directory.path());
     builder().start().await.unwrap().shutdown().await;
+    let log = |member: u8| directory.path().join(format!("member-{member}/raft.log"));
+    std::fs::copy(log(1), log(2)).unwrap();
+    let error = builder().start().await.unwrap_err();
+    assert!(error.to_string().ends_with("directories were mixed up"), "{error}");
+    coracle::delete_data(directory.path()).unwrap();
 }
 
 #[tokio::test]
