@@ -60,13 +60,30 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
 fn next(operations: &[&Operation], done: u128, value: Option<u64>, stack: &mut Vec<(u128, Option<u64>)>) {
     let rest = || operations.iter().enumerate().filter(move |(index, _)| done & (1 << index) == 0);
     let first_answer = rest().filter_map(|(_, operation)| operation.answered).min();
-    let mut candidates = rest().filter(|(_, operation)| first_answer.is_none_or(|answer| operation.called <= answer));
+    let is_due = |(_, operation): &(usize, &&Operation)| first_answer.is_none_or(|answer| operation.called <= answer);
+    let candidates = rest().filter(is_due);
     // A read that fits changes nothing: it can only come now or be harder to place later.
     if let Some((index, _)) = candidates.clone().find(|(_, operation)| operation.action == Action::Read(value)) {
         return stack.push((done | (1 << index), value));
     }
-    for (index, operation) in candidates.by_ref() {
-        if let Action::Write(written) = operation.action {
+    let reads = |value| rest().filter(move |(_, operation)| operation.action == Action::Read(value));
+    // A write has to come next, and an overwritten value never returns.
+    if value.is_some() && reads(value).next().is_some() {
+        return;
+    }
+    let writes = candidates.filter_map(|(index, operation)| match operation.action {
+        Action::Write(written) => Some((index, written, operation.answered)),
+        Action::Read(_) => None,
+    });
+    // A write whose reads may all follow at once can begin any valid order. Without this rule, each overlapping write doubles the states.
+    if let Some((index, written, _)) = writes.clone().find(|(_, written, _)| reads(*written).all(|read| is_due(&read)))
+    {
+        return stack.push((done | (1 << index), written));
+    }
+    let mut unanswered = BTreeSet::new();
+    for (index, written, answered) in writes {
+        // An unanswered write matters only directly before a read of its value. Unanswered deletions are interchangeable.
+        if answered.is_some() || (reads(written).any(|read| is_due(&read)) && unanswered.insert(written)) {
             stack.push((done | (1 << index), written));
         }
     }
@@ -122,5 +139,68 @@ mod tests {
         };
         assert!(is_linearizable(&history(None)));
         assert!(!is_linearizable(&history(Some(1))), "it came back");
+    }
+
+    #[test]
+    fn any_of_many_overlapping_writes_may_be_the_last_but_only_one() {
+        let history = |last: [u64; 2]| {
+            let writes = (0..60).map(|value| done(0, 10, Action::Write(Some(value))));
+            let early = (0..30).map(|value| done(0, 10, Action::Read(Some(value))));
+            let late = last.map(|value| done(11, 12, Action::Read(Some(value))));
+            writes.chain(early).chain(late).collect::<Vec<_>>()
+        };
+        assert!(is_linearizable(&history([59, 59])) && is_linearizable(&history([0, 0])));
+        assert!(!is_linearizable(&history([0, 59])));
+    }
+
+    #[test]
+    fn each_of_many_unanswered_deletions_explains_one_absence() {
+        let history = |absences: u64| {
+            let lost = Operation { called: at(0), answered: None, action: Action::Write(None) };
+            let absence =
+                |n| [done(4 * n, 4 * n + 1, Action::Write(Some(n))), done(4 * n + 2, 4 * n + 3, Action::Read(None))];
+            std::iter::repeat_n(lost, 30).chain((0..absences).flat_map(absence)).collect::<Vec<_>>()
+        };
+        assert!(is_linearizable(&history(30)));
+        assert!(!is_linearizable(&history(31)));
+    }
+
+    /// Tries every order, without the search's shortcuts.
+    fn has_an_order(rest: &[Operation], value: Option<u64>) -> bool {
+        let may_come_first = |index: usize| {
+            let mut others = rest.to_vec();
+            let first = others.remove(index);
+            let is_preceded = others.iter().any(|other| other.answered.is_some_and(|answer| answer < first.called));
+            !is_preceded
+                && match first.action {
+                    Action::Write(written) => has_an_order(&others, written),
+                    Action::Read(read) => read == value && has_an_order(&others, value),
+                }
+        };
+        rest.iter().all(|operation| operation.answered.is_none()) || (0..rest.len()).any(may_come_first)
+    }
+
+    #[test]
+    fn the_search_agrees_with_trying_every_order() {
+        let mut rng = coracle_base::Rng::seeded(1);
+        let mut verdicts = [0; 2];
+        for _ in 0..50_000 {
+            let operation = |number| {
+                let called = rng.below(12);
+                let action = match rng.below(6) {
+                    0 | 1 => Action::Write(Some(number)),
+                    2 => Action::Write(None),
+                    3 => Action::Read(Some(rng.below(7))),
+                    _ => Action::Read(None),
+                };
+                let is_answered = matches!(action, Action::Read(_)) || rng.below(2) == 0;
+                Operation { called: at(called), answered: is_answered.then(|| at(called + rng.below(3))), action }
+            };
+            let history: Vec<Operation> = (0..7).map(operation).collect();
+            let verdict = is_linearizable(&history);
+            assert_eq!(verdict, has_an_order(&history, None), "{history:#?}");
+            verdicts[usize::from(verdict)] += 1;
+        }
+        assert!(verdicts.iter().all(|count| *count > 5_000), "{verdicts:?}");
     }
 }
