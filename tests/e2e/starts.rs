@@ -16,6 +16,7 @@ tests! {
     commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
     down_deletes_no_data_of_another_running_cluster: [],
     down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
+    down_deletes_no_data_of_another_stopped_cluster: [],
     a_pull_without_a_configuration_of_docker_warns_of_nothing: [Kubectl],
 }
 
@@ -108,9 +109,7 @@ fn a_new_toleration_comes_with_a_note_about_the_pods_that_exist() {
 fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
     let mut cluster = Cluster::up();
     // The commands below name no directory, so the data has to be in its usual place.
-    let usual = cluster.path(".local/share");
-    std::fs::create_dir_all(&usual).expect("a folder is made");
-    std::os::unix::fs::symlink(cluster.data_dir(), usual.join("coracle")).expect("a link is made");
+    use_by_default(&cluster, &cluster);
     cluster.write("kubeconfig", "apiVersion: v1\nkind: Config\n");
     assert!(cluster.coracle(&["members"]).ok().contains("leader"));
     assert_eq!(cluster.coracle(&["down"]).ok(), "Coracle has stopped on this machine.\n");
@@ -119,9 +118,7 @@ fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
 
 fn down_deletes_no_data_of_another_running_cluster() {
     let (kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
-    let usual = named.path(".local/share");
-    std::fs::create_dir_all(&usual).expect("a folder is made");
-    std::os::unix::fs::symlink(kept.data_dir(), usual.join("coracle")).expect("a link is made");
+    use_by_default(&named, &kept);
     let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
     assert!(refused.starts_with("error: another cluster runs on "), "{refused}");
     assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
@@ -129,9 +126,7 @@ fn down_deletes_no_data_of_another_running_cluster() {
 
 fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one() {
     let (mut kept, mut named) = (Cluster::up(), Cluster::up());
-    let usual = named.path(".local/share");
-    std::fs::create_dir_all(&usual).expect("a folder is made");
-    std::os::unix::fs::symlink(kept.data_dir(), usual.join("coracle")).expect("a link is made");
+    use_by_default(&named, &kept);
     named.signal("INT");
     let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
     assert!(refused.starts_with("error: the cluster has its data in "), "{refused}");
@@ -139,6 +134,22 @@ fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped
     named.write("empty", "apiVersion: v1\nkind: Config\n");
     assert_eq!(named.coracle(&["down", "--kubeconfig", "empty"]).ok(), "No cluster was running.\n");
     assert!(kept.has_ended().is_none() && kept.data_dir().join("ca.crt").exists());
+}
+
+fn down_deletes_no_data_of_another_stopped_cluster() {
+    let (mut kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
+    use_by_default(&named, &kept);
+    kept.signal("INT");
+    let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
+    assert!(refused.contains("belongs to another cluster than the kubeconfig's"), "{refused}");
+    assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
+}
+
+/// Makes the data directory of `owner` the default one for the commands of `user`.
+fn use_by_default(user: &Cluster, owner: &Cluster) {
+    let usual = user.path(".local/share");
+    std::fs::create_dir_all(&usual).expect("a folder is made");
+    std::os::unix::fs::symlink(owner.data_dir(), usual.join("coracle")).expect("a link is made");
 }
 
 fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {

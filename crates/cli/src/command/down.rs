@@ -25,10 +25,11 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     let context = context(&down.which, &path)?;
     // A file that the user names says which cluster is meant, even if that cluster is silent or its context is gone.
     let is_named = down.which.kubeconfig.is_some() && down.which.data_dir.is_none();
+    let named = context.as_ref().filter(|_| is_named);
     let running = running((!is_named).then_some(&data_dir), &path, context.as_ref()).await?;
     if down.delete_data
         && down.which.data_dir.is_none()
-        && let Some(entry) = context.as_ref().filter(|_| is_named).or(running.as_ref().map(|(entry, _)| entry))
+        && let Some(entry) = named.or(running.as_ref().map(|(entry, _)| entry))
         && let Some(other) = kubeconfig::data_dir_of(&path, entry)?.filter(|other| !is_same(other, &data_dir))
     {
         let other = other.display();
@@ -58,7 +59,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     }
     say(if running.is_some() { "Coracle has stopped on this machine." } else { "No cluster was running." });
     if down.delete_data {
-        delete(&data_dir).await?;
+        delete(&data_dir, named).await?;
     }
     Ok(())
 }
@@ -110,14 +111,22 @@ async fn until_gone(connection: &Connection) -> Result<()> {
     tokio::time::timeout(STOP_WAIT, gone).await.context("the cluster was asked to stop and still answers")
 }
 
-/// Deletes a data directory and its keys, and nothing that is not one.
-async fn delete(directory: &Path) -> Result<()> {
+/// Deletes a data directory and its keys, and nothing that is not one. With `named`, the directory must belong to that cluster.
+async fn delete(directory: &Path, named: Option<&Entry>) -> Result<()> {
     if !directory.exists() {
         return Ok(());
     }
     if server_file::running(directory).await?.is_some() {
         bail!(
             "another cluster runs on {0}, so its data stays; stop it with `coracle down --data-dir {0}`",
+            directory.display()
+        );
+    }
+    // The context of a cluster in memory, or on another machine, names no directory.
+    let authority = std::fs::read_to_string(directory.join("ca.crt")).ok();
+    if named.zip(authority).is_some_and(|(named, authority)| named.ca_certificate != authority) {
+        bail!(
+            "{0} belongs to another cluster than the kubeconfig's, so its data stays; `--data-dir {0}` would delete it",
             directory.display()
         );
     }
