@@ -339,7 +339,7 @@ impl Member {
 
     /// Starts the loop of the member's nodes, as [`Self::spawn`] starts other tasks.
     pub(crate) fn spawn_nodes(&mut self, nodes: NodeLoop) {
-        // A stopping node removes containers and files after the log has closed. A new start would lose its own to that cleanup.
+        // A stopping node removes containers and files after the log has closed. That cleanup would also remove a new start's containers.
         let lock = self.lock.clone();
         let run = async move {
             nodes.run().await;

@@ -144,7 +144,7 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
     Ok(cluster)
 }
 
-/// Starts each member's brain. After a failure, `members` holds those that run.
+/// Starts each member's brain. After a failure, `members` holds the running members.
 fn begin(site: &Site, members: &mut BTreeMap<MemberId, Member>, listeners: &mut Listeners) -> Result<(), Error> {
     for id in site.members() {
         let member = Member::begin(site, id, listeners.get(&id).map(|(_, address)| *address))?;
