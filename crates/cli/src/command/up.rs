@@ -299,16 +299,17 @@ async fn serve(
     context: &mut Option<(PathBuf, String)>,
 ) -> Result<()> {
     let address = cluster.address().context("the cluster does not listen")?;
+    let others = cluster.members().into_iter().skip(1);
+    let others: Vec<_> = others.filter_map(|id| Some((id, server_at(cluster.member(id).address()?)))).collect();
     let entry = Entry {
         server: server_at(address),
         ca_certificate: cluster.ca_certificate().to_owned(),
         token: cluster.token().to_owned(),
-        servers: Vec::new(),
+        // A client may stop the first member before `follow_members` has listed the others.
+        servers: std::iter::once(server_at(address)).chain(others.iter().map(|(_, server)| server.clone())).collect(),
     };
-    let others = cluster.members().into_iter().skip(1);
-    let others: Vec<_> = others.filter_map(|id| Some((id, server_at(cluster.member(id).address()?)))).collect();
     if let Some(directory) = data_dir {
-        server_file::write(directory, entry.server.clone(), others.iter().map(|(_, server)| server.clone()).collect())?;
+        server_file::write(directory, entry.server.clone(), entry.servers[1..].to_vec())?;
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
     let written = kubeconfig::write(&path, &entry, &Owner::new(data_dir))?;
