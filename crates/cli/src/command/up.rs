@@ -72,9 +72,11 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
             None => on_running(&connection, &manifests).await,
         };
     }
-    let cluster = start(&up, joining, data_dir.as_deref()).await?;
+    // Both phases share one listener, because tokio drops a signal that arrives between two listeners.
+    let mut interrupt = std::pin::pin!(interrupted());
+    let cluster = start(&up, joining, data_dir.as_deref(), interrupt.as_mut()).await?;
     let mut context = None;
-    let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, &mut context).await;
+    let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, &mut context, interrupt).await;
     // A cluster in memory is gone for good, and its context with it.
     let context = context.filter(|_| data_dir.is_none());
     let forgotten = context.map_or(Ok(()), |(path, context)| kubeconfig::remove(&path, &context));
@@ -136,7 +138,12 @@ fn say_whom_it_waits_for(data_dir: Option<&Path>) {
     );
 }
 
-async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Result<Cluster> {
+async fn start(
+    up: &Up,
+    joining: Option<Joining>,
+    data_dir: Option<&Path>,
+    interrupt: impl Future<Output = ()>,
+) -> Result<Cluster> {
     let last = data_dir.map(coracle::last_address).transpose()?.flatten();
     let listen = up.listen.or(last).unwrap_or(LISTEN);
     let mut builder = Cluster::builder().listen(listen).members(up.members).nodes(up.nodes).fake_nodes(up.fake_nodes);
@@ -215,7 +222,7 @@ async fn start(up: &Up, joining: Option<Joining>, data_dir: Option<&Path>) -> Re
     }
     let starting = builder.descriptions(descriptions::text).start();
     let mut starting = std::pin::pin!(starting);
-    let mut stop = std::pin::pin!(interrupted());
+    let mut stop = std::pin::pin!(interrupt);
     let slow = tokio::time::sleep(SLOW);
     let mut slow = std::pin::pin!(slow);
     let mut told = last.is_none();
@@ -297,6 +304,7 @@ async fn serve(
     cluster: &Cluster,
     manifests: &Manifests,
     context: &mut Option<(PathBuf, String)>,
+    interrupt: impl Future<Output = ()>,
 ) -> Result<()> {
     let address = cluster.address().context("the cluster does not listen")?;
     let others = cluster.members().into_iter().skip(1);
@@ -337,7 +345,7 @@ async fn serve(
     {
         note(&format!("No invitation was made ({error}); `coracle token create` makes one."));
     }
-    let stop = stop_signal(cluster);
+    let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
     let mut announcing = std::pin::pin!(announce_members(cluster));
     let work = async {
@@ -439,9 +447,9 @@ fn stopped(cluster: &Cluster, data_dir: Option<&Path>) -> Result<()> {
 }
 
 /// Ctrl-C, SIGTERM, or `coracle down`.
-async fn stop_signal(cluster: &Cluster) {
+async fn stop_signal(cluster: &Cluster, interrupt: impl Future<Output = ()>) {
     tokio::select! {
-        () = interrupted() => {}
+        () = interrupt => {}
         () = cluster.stopped() => {}
     }
 }
