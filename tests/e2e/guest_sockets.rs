@@ -11,10 +11,10 @@ use crate::harness::{
 use crate::tests;
 
 tests! {
-    guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [Kubectl, Members(2)],
-    a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback: [Kubectl],
-    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [Kubectl, Namespaces, Program("curl")],
-    the_api_tells_a_guest_without_a_token_nothing: [Kubectl],
+    guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [Kubectl, WasmTargets, Members(2)],
+    a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback: [Kubectl, WasmTargets],
+    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [Kubectl, WasmTargets, Namespaces, Program("curl")],
+    the_api_tells_a_guest_without_a_token_nothing: [Kubectl, WasmTargets],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";

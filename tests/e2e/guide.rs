@@ -11,7 +11,7 @@ use crate::tests;
 
 tests! {
     a_beginner_deploys_breaks_and_heals_an_application: [CurrentKubectl],
-    the_program_of_the_readme_answers_after_the_commands_of_the_readme: [Kubectl],
+    the_program_of_the_readme_answers_after_the_commands_of_the_readme: [Kubectl, WasmTargets],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");

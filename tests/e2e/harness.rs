@@ -36,7 +36,7 @@ pub(crate) use kubectl::{Ran, finish};
 pub(crate) use load::{Answers, Client, Connections, Load, count_answers};
 pub(crate) use mask::Mask;
 pub(crate) use names::unique;
-pub(crate) use needs::{Need, missing};
+pub(crate) use needs::{Need, missing, rustc_prints};
 pub(crate) use panics::of_clusters as panics_of_clusters;
 pub(crate) use python::python_component;
 pub(crate) use registry::{PASSWORD, Registry, USER};

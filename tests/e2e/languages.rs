@@ -5,19 +5,21 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Embedded, User, eventually, python_component};
+use crate::harness::{Cluster, Embedded, User, eventually, python_component, rustc_prints};
 use crate::tests;
 
 tests! {
     a_program_in_python_says_that_it_compiles_and_is_served: [Kubectl, Python("componentize_py")],
     a_program_in_c_is_served: [Kubectl, Python("ziglang")],
     a_program_in_zig_is_served: [Kubectl, Python("ziglang")],
-    programs_in_rust_are_served: [Kubectl],
+    programs_in_rust_are_served: [Kubectl, WasmTargets],
+    the_built_in_module_is_a_build_of_its_source: [WasmTargets, PinnedRust],
     a_program_in_go_is_served: [Kubectl, Program("go")],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/web");
 
 fn build(example: &str, file: &Path) {
     let mut script = Command::new(format!("{TOP}/examples/guests/hello/build"));
@@ -26,6 +28,34 @@ fn build(example: &str, file: &Path) {
         .env_remove("CARGO_ENCODED_RUSTFLAGS");
     let built = script.arg(example).arg(file).output().expect("the script runs");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+}
+
+fn the_built_in_module_is_a_build_of_its_source() {
+    let cargo = |command: &[&str], flags: &[String]| {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(command).arg("--locked").current_dir(format!("{TOP}/examples/guests"));
+        cargo.env("CARGO_TARGET_DIR", TARGET).env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+        let output = cargo.output().expect("cargo runs");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
+    };
+    // Panic messages name source files, whose folders differ between machines.
+    let metadata: Value = serde_json::from_slice(&cargo(&["metadata", "--format-version=1"], &[])).expect("JSON");
+    let fetched = metadata["packages"].as_array().into_iter().flatten().filter(|package| !package["source"].is_null());
+    let folders = fetched.filter_map(|package| Path::new(package["manifest_path"].as_str()?).parent()?.parent());
+    let mut flags: Vec<_> = folders.map(|folder| format!("--remap-path-prefix={}=crates", folder.display())).collect();
+    let (sysroot, version) = (rustc_prints(&["--print", "sysroot"]), rustc_prints(&["-vV"]));
+    let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: ")).expect("rustc names its commit");
+    flags.push(format!("--remap-path-prefix={sysroot}/lib/rustlib/src/rust=/rustc/{commit}"));
+    cargo(&["build", "--release", "--target", "wasm32-wasip2"], &flags);
+    let built = std::fs::read(format!("{TARGET}/wasm32-wasip2/release/web.wasm")).expect("the module is built");
+    if std::env::var_os("UPDATE_EXPECT").is_some() {
+        return std::fs::write(format!("{TOP}/crates/cli/images/web.wasm"), built).expect("the module is written");
+    }
+    assert!(
+        built == coracle_cli::BUILTIN_IMAGES[0].1,
+        "the module differs from its source: see examples/guests/README.md"
+    );
 }
 
 /// Checks that a page shows an example's source, builds the example, and creates its pod.

@@ -8,7 +8,7 @@ use crate::network::Forward;
 use crate::tests;
 
 tests! {
-    webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes: [Kubectl, Docker],
+    webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes: [Kubectl, Docker, WasmTargets],
     a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_single_file: [Kubectl],
 }
 

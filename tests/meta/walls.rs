@@ -80,7 +80,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// The members that are programs and tests: they may use anything.
-const FREE: &[&str] = &["coracle-benches", "coracle-examples", "coracle-tests"];
+const FREE: &[&str] = &["coracle-benches", "coracle-examples", "coracle-test-targets", "coracle-tests"];
 
 /// The external crates that pure crates may use: values, codecs and data structures.
 const PURE_DEPENDENCIES: &[&str] = &[

@@ -21,7 +21,10 @@ mod server_file;
 mod terminal;
 
 /// The images that the binary brings along, by name: the example's service in two releases.
-pub const BUILTIN_IMAGES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/images.rs"));
+pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
+    ("coracle.dev/examples/web:v1", include_bytes!("../images/web.wasm")),
+    ("coracle.dev/examples/web:v2", include_bytes!(concat!(env!("OUT_DIR"), "/web-v2.wasm"))),
+];
 
 /// Runs the program with the process's arguments.
 pub fn run() -> ExitCode {

@@ -67,4 +67,4 @@ pub use options::{Placement, WasmOptions};
 pub use runtime::WasmRuntime;
 
 /// The version of wasmtime that this runtime is built on.
-pub const WASMTIME_VERSION: &str = "48.0.12";
+pub const WASMTIME_VERSION: &str = wasmtime_environ::VERSION;

@@ -32,6 +32,10 @@ pub(crate) enum Need {
     Namespaces,
     /// A terminal for kubectl: `script` of util-linux makes one.
     Terminal,
+    /// Rust's targets `wasm32-wasip1` and `wasm32-wasip2`. The tests' build adds them where rustup can.
+    WasmTargets,
+    /// The compiler that built the example's module. Another release, or another host, gives other bytes.
+    PinnedRust,
     /// Another program, by its name.
     Program(&'static str),
     /// A module of python3.
@@ -68,6 +72,21 @@ impl Need {
                 .or_else(|| missing(succeeds("iptables", &["--version"]), "iptables is not installed"))
                 .or_else(|| missing(may_have_namespaces(), "only root can make network namespaces")),
             Self::Terminal => missing(succeeds("script", &["--version"]), "script is not installed (Debian: bsdutils)"),
+            Self::WasmTargets => {
+                Some(coracle_test_targets::wasm_targets_missing!().to_owned()).filter(|why| !why.is_empty())
+            }
+            Self::PinnedRust => {
+                let pinned =
+                    include_str!("../../../rust-toolchain.toml").split('"').nth(1).expect("it names a channel");
+                let version = rustc_prints(&["--version"]);
+                // A distribution adds its own remark in further parentheses.
+                let is_pinned = version.starts_with(&format!("rustc {pinned} (")) && version.matches('(').count() == 1;
+                let is_host = rustc_prints(&["--print", "host-tuple"]) == "x86_64-unknown-linux-gnu";
+                missing(
+                    is_pinned && is_host,
+                    &format!("the compiler is not rustup's Rust {pinned} for Linux on x86-64"),
+                )
+            }
             Self::Program(name) => missing(is_installed(name), &format!("{name} is not installed")),
             Self::Python(module) => missing(
                 succeeds("python3", &["-c", &format!("import {module}")]),
@@ -101,6 +120,12 @@ pub(crate) fn allow_all_files() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).expect("a process may raise its limit to the maximum");
+}
+
+/// The output of rustc for these arguments.
+pub(crate) fn rustc_prints(arguments: &[&str]) -> String {
+    let output = Command::new("rustc").args(arguments).output().expect("rustc runs");
+    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
 }
 
 fn succeeds(program: &str, arguments: &[&str]) -> bool {

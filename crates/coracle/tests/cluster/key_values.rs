@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterClock};
+use coracle_test_targets::needs_wasm_targets;
 use serde_json::{Value, json};
 
 use crate::support::component::component;
@@ -71,6 +72,7 @@ impl Caller<'_> {
     }
 }
 
+#[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted() {
     let cluster = three().await;
@@ -99,6 +101,7 @@ async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted(
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it() {
     let cluster = three().await;
@@ -129,6 +132,7 @@ async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it()
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_acknowledged_outlives_the_leader() {
     let cluster = three().await;
@@ -149,6 +153,7 @@ async fn what_was_acknowledged_outlives_the_leader() {
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_guest_under_virtual_time_has_the_store_too() {
     let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(1).seed(1).image(IMAGE, component("keys"));

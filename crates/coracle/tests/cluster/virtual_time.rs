@@ -391,6 +391,7 @@ mod guests {
         (status(&cluster, "steadfast").await["state"]["terminated"]["exitCode"].clone(), passed)
     }
 
+    #[coracle_test_targets::needs_wasm_targets]
     #[tokio::test(start_paused = true)]
     async fn a_guest_that_hears_of_its_termination_ends_in_its_own_way() {
         let (code, passed) = steadfast(json!([])).await;
@@ -398,6 +399,7 @@ mod guests {
         assert!((100..105).contains(&passed), "{passed}");
     }
 
+    #[coracle_test_targets::needs_wasm_targets]
     #[tokio::test(start_paused = true)]
     async fn a_guest_that_hears_of_its_termination_and_goes_on_is_killed_after_its_grace() {
         let (code, passed) = steadfast(json!(["deaf"])).await;
@@ -405,6 +407,7 @@ mod guests {
         assert!((140..145).contains(&passed), "{passed}");
     }
 
+    #[coracle_test_targets::needs_wasm_targets]
     #[tokio::test(start_paused = true)]
     async fn a_guest_that_says_that_it_is_not_ready_is_not() {
         let cluster = virtual_cluster().nodes(1).image("example.com/steadfast:1", component("steadfast"));
@@ -416,6 +419,7 @@ mod guests {
         assert!(cluster.wait_for("pod/steadfast", "Ready", Duration::from_secs(5)).await.is_err());
     }
 
+    #[coracle_test_targets::needs_wasm_targets]
     #[tokio::test(start_paused = true)]
     async fn a_guest_reads_a_config_map_as_its_configuration() {
         let cluster = virtual_cluster().nodes(1).image("example.com/settings:1", component("settings"));

@@ -8,6 +8,7 @@ use coracle_node::runtime::{
     SessionKind, SessionSpec, VolumeSource,
 };
 use coracle_runtime_wasm::WasmOptions;
+use coracle_test_targets::needs_wasm_targets;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
@@ -66,6 +67,7 @@ impl Volume {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_that_calls_itself_without_end_traps() {
     let world = World::new();
@@ -77,6 +79,7 @@ fn a_guest_that_calls_itself_without_end_traps() {
     neighbour_is_well(&world, "neighbour");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_whose_table_grows_without_end_is_oom_killed() {
     let world = World::new();
@@ -87,6 +90,7 @@ fn a_guest_whose_table_grows_without_end_is_oom_killed() {
     neighbour_is_well(&world, "neighbour");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn no_path_and_no_link_leads_a_guest_out_of_its_volume() {
     let volume = Volume::new();
@@ -98,6 +102,7 @@ fn no_path_and_no_link_leads_a_guest_out_of_its_volume() {
     assert_eq!(std::fs::read_to_string(volume.folder.path().join("secret")).unwrap(), "outside");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
     let volume = Volume::new();
@@ -110,6 +115,7 @@ fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
     assert_eq!(volume.world.exit(&swaps).code, 137);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_ended() {
     let volume = Volume::new();
@@ -127,6 +133,7 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
     assert!(waiting.iter().all(|id| volume.world.exit(id).code == 137));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
     // As `coracle` itself does, which has more files to open than its guests.
@@ -160,6 +167,7 @@ fn with_files(count: u64, test: &str, run: impl FnOnce()) {
     assert!(ran.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&ran.stderr));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_with_many_files_ends_before_the_process_has_none_left_for_others() {
     with_files(4_000, "a_guest_with_many_files_ends_before_the_process_has_none_left_for_others", many_files);
@@ -174,6 +182,7 @@ fn many_files() {
     neighbour_is_well(&volume.world, "neighbour");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
     with_files(1_000, "there_is_no_other_pod_where_it_would_take_the_last_open_files", last_files);
@@ -213,6 +222,7 @@ const POURS: &str = r#"(module
             (local.set $left (i32.sub (local.get $left) (i32.load (i32.const 8))))
             (br_if $again (local.get $left)))))"#;
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_that_pours_out_text_is_held_up_by_who_is_attached_and_reads_nothing() {
     let world = World::new();
@@ -251,6 +261,7 @@ fn attach(world: &World, container: &str) -> Session {
     block_on(world.runtime.session(spec)).unwrap()
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_with_more_tasks_than_it_may_have_is_ended() {
     let world = World::new();

@@ -1,6 +1,7 @@
 //! Interfaces beyond WASI's core: configuration, logging, and the pod's lifecycle.
 
 use coracle_node::runtime::{PodMetadata, RuntimeCommand};
+use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World};
 
@@ -8,6 +9,7 @@ fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_component_reads_its_containers_environment_as_its_configuration() {
     let world = World::new();
@@ -23,6 +25,7 @@ fn a_component_reads_its_containers_environment_as_its_configuration() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn what_a_component_logs_is_a_line_each_with_its_level_and_context() {
     let world = World::new();
@@ -31,6 +34,7 @@ fn what_a_component_logs_is_a_line_each_with_its_level_and_context() {
     assert_eq!(world.log(&id, "stderr"), "WARN tests: two\\nlines\nINFO: no context\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_component_that_asks_for_its_termination_is_told_and_ends_by_itself() {
     let world = World::new();
@@ -41,6 +45,7 @@ fn a_component_that_asks_for_its_termination_is_told_and_ends_by_itself() {
     assert!(world.log(&id, "stdout").contains("told true true"), "{}", world.log(&id, "stdout"));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_component_that_is_told_before_it_asks_hears_it_at_once() {
     let world = World::new();
@@ -49,6 +54,7 @@ fn a_component_that_is_told_before_it_asks_hears_it_at_once() {
     assert_eq!(world.exit(&id).code, 1);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_component_that_was_told_and_goes_on_is_killed() {
     let world = World::new();
@@ -73,6 +79,7 @@ fn a_component_that_asks_for_nothing_ends_at_once() {
     assert_eq!(world.exit(&id).code, 143);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_component_says_whether_it_is_ready_and_a_repetition_is_not_told() {
     let world = World::new();
@@ -84,6 +91,7 @@ fn a_component_says_whether_it_is_ready_and_a_repetition_is_not_told() {
     assert_eq!(world.host.said_ready(), [false, true]);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_key_value_store_that_does_not_answer_is_an_error_of_the_guests_call() {
     let world = World::new();
@@ -93,6 +101,7 @@ fn a_key_value_store_that_does_not_answer_is_an_error_of_the_guests_call() {
     assert_eq!(said, "open Error::Other(\"there is no key-value store here\")\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_component_reads_what_its_pod_is() {
     let world = World::new();

@@ -1,40 +1,24 @@
-//! `wasi:http` services: the example guest, built for the test.
+//! `wasi:http` services: the example guest.
 
 use std::io;
-use std::path::PathBuf;
 use std::pin::Pin;
-use std::process::Command;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use coracle_node::runtime::{
     ByteStream, ContainerId, ContainerSpec, Drained, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand,
     StreamSpec, duplex,
 };
+use coracle_test_targets::needs_wasm_targets;
 use futures_io::{AsyncRead, AsyncWrite};
 
 use crate::support::{POD, World, block_on, check_broken_answer, spec};
 
-/// The example's first release, built once a test run.
-fn web() -> &'static [u8] {
-    static WEB: OnceLock<Vec<u8>> = OnceLock::new();
-    WEB.get_or_init(|| {
-        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/guests/Cargo.toml");
-        let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("guests");
-        let built = Command::new(env!("CARGO"))
-            .args(["build", "--quiet", "--release", "--target", "wasm32-wasip2", "--manifest-path", manifest])
-            .arg("--target-dir")
-            .arg(&target)
-            .env_remove("CARGO_ENCODED_RUSTFLAGS")
-            .status()
-            .unwrap();
-        assert!(built.success(), "the example guests do not build");
-        std::fs::read(target.join("wasm32-wasip2/release/web-v1.wasm")).unwrap()
-    })
-}
+/// The example's first release.
+const WEB: &[u8] = include_bytes!("../../../cli/images/web.wasm");
 
 fn launch(world: &World, password: &str) -> ContainerId {
-    world.runtime.import("web:v1", web()).unwrap();
+    world.runtime.import("web:v1", WEB).unwrap();
     let env = [("DB_HOST", "db"), ("DB_USER", "express"), ("DB_PASSWORD", password)];
     let spec = ContainerSpec {
         env: env.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
@@ -97,6 +81,7 @@ fn a_service_answers_on_its_port_and_logs() {
     assert_eq!(world.host.listening(), ["main"]);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn an_answer_whose_handler_traps_is_cut_and_logged_with_its_path() {
     let world = World::new();

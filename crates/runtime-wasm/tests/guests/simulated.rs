@@ -9,6 +9,7 @@ use coracle_node::runtime::{
     ContainerSpec, Exit, Mount, Propagation, RuntimeCommand, RuntimeEvent, VolumeFile, VolumeSource,
 };
 use coracle_runtime_simulated::{SimulatedImages, SimulatedRuntime};
+use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World, sandbox, spec};
 
@@ -104,6 +105,7 @@ fn steady(printed: &str) -> Vec<&str> {
     printed.lines().take_while(|line| !line.starts_with("drawn")).collect()
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_program_of_the_standard_library_finds_what_it_finds_in_production() {
     let (printed, exit, _) = run(1, 0);
@@ -121,6 +123,7 @@ fn a_program_of_the_standard_library_finds_what_it_finds_in_production() {
     assert!(printed.contains("moved Ok(\"hello!\")"), "{printed}");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn its_hour_of_sleep_is_an_hour_of_both_clocks_and_what_it_draws_is_the_seeds() {
     let (printed, exit, seconds) = run(1, 3600);

@@ -8,6 +8,7 @@ use coracle_node::runtime::{
     ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand, RuntimeKind, Sandbox,
     StreamSpec,
 };
+use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{OTHER_POD, POD, World, block_on, exchange_over, spec};
 
@@ -63,6 +64,7 @@ fn serving(world: &World, pod: &str, container: &str, args: &[&str]) -> Containe
     id
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_client_that_a_shared_sandbox_accepts_before_the_guest_listens_is_answered() {
     let (world, pod) = (world(), "7d1f5f2e-0000-4000-8000-000000000003");
@@ -72,6 +74,7 @@ fn a_client_that_a_shared_sandbox_accepts_before_the_guest_listens_is_answered()
     assert!(exchange_over(block_on(client.0).unwrap(), "hello\n").contains("heard \"hello\""));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_listens_at_a_port_that_it_names_and_answers_whoever_comes() {
     let world = world();
@@ -84,6 +87,7 @@ fn a_guest_listens_at_a_port_that_it_names_and_answers_whoever_comes() {
     assert!(world.open(7001).is_err());
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_that_listens_where_its_pods_clients_expect_it_is_told_of() {
     let world = world();
@@ -99,6 +103,7 @@ fn a_guest_that_listens_where_its_pods_clients_expect_it_is_told_of() {
     assert_eq!(world.host.listening(), ["main"]);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn pods_listen_on_the_same_port_and_find_each_other_by_name_and_address() {
     let world = world();
@@ -110,6 +115,7 @@ fn pods_listen_on_the_same_port_and_find_each_other_by_name_and_address() {
     assert_eq!(said, "from 10.42.0.5:7000 at 10.42.0.6: web-0 heard \"hi\" from 10.42.0.6\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn containers_of_a_pod_share_its_ports_and_its_loopback() {
     let world = world();
@@ -124,6 +130,7 @@ fn containers_of_a_pod_share_its_ports_and_its_loopback() {
     assert_eq!(run(&world, POD, "refused", &["ask", "127.0.0.1:7001", "hi"]), "error ConnectionRefused\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn what_listens_on_loopback_is_reached_from_inside_alone() {
     let world = world();
@@ -137,6 +144,7 @@ fn what_listens_on_loopback_is_reached_from_inside_alone() {
     assert_eq!(exchange_over(stream, "hello\n"), "web-0 heard \"hello\" from 127.0.0.1\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn megabytes_arrive_whole_however_slowly_they_are_taken() {
     let world = world();
@@ -147,6 +155,7 @@ fn megabytes_arrive_whole_however_slowly_they_are_taken() {
     assert!(world.log(&id, "stdout").ends_with("poured 3000000, back 3000000, the same: true\n"));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn datagrams_go_between_pods_and_come_back_to_the_port_that_sent_them() {
     let world = world();
@@ -162,6 +171,7 @@ fn datagrams_go_between_pods_and_come_back_to_the_port_that_sent_them() {
     serving(&world, OTHER_POD, "streams", &["serve", "0.0.0.0:7000"]);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn names_are_the_nodes() {
     let world = world();
@@ -169,6 +179,7 @@ fn names_are_the_nodes() {
     assert!(run(&world, POD, "unknown", &["lookup", "nobody.test"]).starts_with("error "));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_stopped_guest_that_waits_for_connections_ends_and_gives_its_port_back() {
     let world = world();
@@ -179,6 +190,7 @@ fn a_stopped_guest_that_waits_for_connections_ends_and_gives_its_port_back() {
     serving(&world, POD, "again", &["serve", "0.0.0.0:7000"]);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn connections_count_as_memory_of_who_opens_them() {
     let world = world();
@@ -193,6 +205,7 @@ fn connections_count_as_memory_of_who_opens_them() {
     assert!(run(&world, POD, "after", &["take", "10.42.0.6:7000", "1"]).ends_with("took 1\n"));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn connections_that_a_full_container_has_no_memory_for_are_refused() {
     let world = world();
@@ -205,6 +218,7 @@ fn connections_that_a_full_container_has_no_memory_for_are_refused() {
     assert_eq!(world.exit(&server).code, 143);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_pod_has_a_thousand_sockets_and_no_more() {
     let world = world();
@@ -213,6 +227,7 @@ fn a_pod_has_a_thousand_sockets_and_no_more() {
     assert!(run(&world, POD, "after", &["lookup", "other.test"]).contains("10.42.0.6"));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_socket_neither_binds_nor_connects_to_a_mapped_or_broadcast_address() {
     let world = world();
@@ -223,12 +238,14 @@ fn a_socket_neither_binds_nor_connects_to_a_mapped_or_broadcast_address() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_lookup_gives_no_mapped_address() {
     // The brackets keep the standard library from parsing the address itself.
     assert_eq!(run(&world(), POD, "main", &["lookup", "[::ffff:10.42.0.6]"]), "[::ffff:10.42.0.6] is [10.42.0.6]\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_socket_at_the_ipv6_wildcard_answers_the_datagrams_of_an_ipv4_client() {
     let world = world();

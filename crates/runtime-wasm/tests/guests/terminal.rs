@@ -1,6 +1,7 @@
 //! Containers whose standard streams are a terminal, and clients at it.
 
 use coracle_node::runtime::{ContainerId, RuntimeCommand, Session, SessionKind, SessionSpec, Terminal, TerminalSize};
+use coracle_test_targets::needs_wasm_targets;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::support::{POD, World, block_on};
@@ -58,6 +59,7 @@ fn talkative(world: &World) -> ContainerId {
     id
 }
 
+#[needs_wasm_targets]
 #[test]
 fn who_is_attached_to_a_terminal_types_lines_and_the_next_one_goes_on() {
     let world = World::new();
@@ -76,6 +78,7 @@ fn who_is_attached_to_a_terminal_types_lines_and_the_next_one_goes_on() {
     assert_eq!(world.log(&id, "stderr"), "");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn ctrl_c_ends_a_container_as_sigint_would() {
     let world = World::new();
@@ -86,6 +89,7 @@ fn ctrl_c_ends_a_container_as_sigint_would() {
     assert_eq!((client.exit(), world.exit(&id).code), (130, 130));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_program_that_ends_by_itself_is_told_of_ctrl_c() {
     let world = World::new();
@@ -98,6 +102,7 @@ fn a_program_that_ends_by_itself_is_told_of_ctrl_c() {
     assert_eq!(world.exit(&id).code, 1);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_command_at_a_terminal_has_one_of_its_own() {
     let world = World::new();

@@ -10,6 +10,7 @@ use coracle_node::runtime::{
     RuntimeCommand, Terminal,
 };
 use coracle_runtime_wasm::WasmOptions;
+use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{OTHER_POD, POD, World, block_on, check_broken_answer, exchange_over, filler, spec};
 
@@ -111,6 +112,7 @@ fn split(answer: &str) -> (u16, String) {
     (status, body.to_owned())
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_command_prints_and_ends_with_its_own_code() {
     let world = world();
@@ -123,6 +125,7 @@ fn a_command_prints_and_ends_with_its_own_code() {
     assert_eq!(run(&world, "trap", &["trap"], Limits::default()).0.code, 134);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_command_at_a_terminal_knows_it_and_its_lines_end_with_a_return() {
     let world = world();
@@ -136,6 +139,7 @@ fn a_command_at_a_terminal_knows_it_and_its_lines_end_with_a_return() {
     assert_eq!(world.log(&id, "stdout"), "a terminal: true\r\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_command_ends_when_it_is_asked_to_even_while_it_spins() {
     let world = world();
@@ -147,6 +151,7 @@ fn a_command_ends_when_it_is_asked_to_even_while_it_spins() {
     assert_eq!(world.exit(&id).code, 137);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_command_that_asks_for_its_termination_is_told_while_it_does_other_things() {
     let world = World::new();
@@ -162,6 +167,7 @@ fn a_command_that_asks_for_its_termination_is_told_while_it_does_other_things() 
     assert_eq!(world.host.said_ready(), [false, true]);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn the_limits_of_a_command_hold() {
     let world = world();
@@ -173,12 +179,14 @@ fn the_limits_of_a_command_hold() {
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("FuelExhausted")));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_socket_listens_on_without_its_stream_of_connections() {
     let (_, said) = run(&world(), "main", &["never-accept"], Limits::default());
     assert_eq!(said, "Ok(())\n");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_service_that_was_built_as_a_binary_serves_without_its_main() {
     let world = World::new();
@@ -192,6 +200,7 @@ fn a_service_that_was_built_as_a_binary_serves_without_its_main() {
     assert_eq!(get(&world, "/count").0, 200);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn sockets_are_the_pods() {
     let world = world();
@@ -211,6 +220,7 @@ fn sockets_are_the_pods() {
     assert_eq!(exchange_over(world.open_other(7000), "hello"), "hello");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn an_instance_answers_many_requests_and_another_comes_after_its_last() {
     let world = world();
@@ -224,6 +234,7 @@ fn an_instance_answers_many_requests_and_another_comes_after_its_last() {
     assert_eq!(get(&world, "/nothing").0, 404);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn an_instance_that_has_nothing_to_do_goes() {
     let world = world();
@@ -237,6 +248,7 @@ fn an_instance_that_has_nothing_to_do_goes() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn an_instance_answers_a_request_while_another_one_waits() {
     // With more it could be another that answers.
@@ -253,6 +265,7 @@ fn an_instance_answers_a_request_while_another_one_waits() {
     assert_eq!(split(&waiting.join().unwrap()).0, 502);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_request_is_answered_by_another_instance_where_the_one_that_waited_spins() {
     let world = world();
@@ -264,6 +277,7 @@ fn a_request_is_answered_by_another_instance_where_the_one_that_waited_spins() {
     assert_eq!(get(&world, "/count"), (200, "request 1 of this instance\n".to_owned()));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn requests_of_a_guest_go_through_the_hosts_dialer() {
     let world = world();
@@ -273,6 +287,7 @@ fn requests_of_a_guest_go_through_the_hosts_dialer() {
     assert!(status == 502 && why.contains("ConnectionRefused"), "{status} {why}");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_body_is_given_back_as_it_comes() {
     let world = world();
@@ -284,6 +299,7 @@ fn a_body_is_given_back_as_it_comes() {
     assert_eq!(answer.split_once("\r\n\r\n").unwrap().1.len(), body.len());
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_large_service_answers_every_request_while_its_quick_code_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -303,6 +319,7 @@ fn a_large_service_answers_every_request_while_its_quick_code_is_replaced() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_trap_is_500_for_those_it_was_at_and_the_service_goes_on() {
     let world = world();
@@ -317,6 +334,7 @@ fn a_trap_is_500_for_those_it_was_at_and_the_service_goes_on() {
     assert_eq!(get(&world, "/count").0, 200);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_request_that_spins_ends_with_its_client() {
     let world = world();
@@ -329,6 +347,7 @@ fn a_request_that_spins_ends_with_its_client() {
     assert_eq!(world.exit(&id).code, 0);
 }
 
+#[needs_wasm_targets]
 #[test]
 fn requests_end_with_their_runtime() {
     let world = world();
@@ -338,6 +357,7 @@ fn requests_end_with_their_runtime() {
     world.end();
 }
 
+#[needs_wasm_targets]
 #[test]
 fn the_limits_of_a_service_hold_for_all_its_instances() {
     let world = world();
@@ -348,6 +368,7 @@ fn the_limits_of_a_service_hold_for_all_its_instances() {
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn the_fuel_of_a_service_is_counted_and_ends() {
     let world = world();

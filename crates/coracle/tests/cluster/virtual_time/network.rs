@@ -3,6 +3,8 @@
 use std::process::Command;
 use std::sync::LazyLock;
 
+use coracle_test_targets::needs_wasm_targets;
+
 use super::*;
 
 mod scale_to_zero;
@@ -56,6 +58,7 @@ async fn said(cluster: &Cluster, name: &str, phase: &str) -> String {
     terminated["message"].as_str().unwrap_or_default().to_owned()
 }
 
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn guests_find_a_service_by_name_and_are_told_who_asks() {
     let cluster = cluster().await;
@@ -68,6 +71,7 @@ async fn guests_find_a_service_by_name_and_are_told_who_asks() {
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn guests_send_datagrams_to_a_service() {
     let cluster = cluster().await;
@@ -78,6 +82,7 @@ async fn guests_send_datagrams_to_a_service() {
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_policy_refuses_a_guests_connection() {
     let cluster = cluster().await;
@@ -114,6 +119,7 @@ fn wasi3(name: &str) -> Vec<u8> {
     std::fs::read(target.join("wasm32-wasip2/release/examples").join(name).with_extension("wasm")).unwrap()
 }
 
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn guests_of_the_newest_wasi_sleep_for_an_hour_of_the_tests_time_and_find_services() {
     let images = virtual_cluster().nodes(1).image("example.com/sockets:1", wasi3("command"));

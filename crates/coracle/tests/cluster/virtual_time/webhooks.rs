@@ -1,6 +1,7 @@
 //! Admission webhooks in an embedded cluster: scripts, and a WebAssembly pod behind its Service.
 
 use coracle::WebhookScript;
+use coracle_test_targets::needs_wasm_targets;
 
 use super::*;
 
@@ -31,6 +32,7 @@ async fn a_slow_script_mutates_the_pods_that_a_controller_creates() {
 }
 
 #[cfg(feature = "wasm")]
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_runs() {
     use crate::support::{component::component, waiting::at_last};
@@ -56,6 +58,7 @@ async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_
 }
 
 #[cfg(feature = "wasm")]
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_webhook_scales_to_zero_one_idle_time_after_its_last_call() {
     use crate::support::{component::component, waiting::at_last};

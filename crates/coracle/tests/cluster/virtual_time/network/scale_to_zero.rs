@@ -1,5 +1,6 @@
 //! Deployments that stop without clients, and the connections that start them again.
 
+use coracle_test_targets::needs_wasm_targets;
 use tokio::time::sleep;
 
 use super::*;
@@ -31,6 +32,7 @@ async fn has_event(cluster: &Cluster, reason: &str) -> bool {
     events["items"].as_array().unwrap().iter().any(|event| event["reason"] == reason)
 }
 
+#[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn an_idle_deployment_stops_and_answers_a_guests_first_connection_or_datagram() {
     let cluster = cluster().await;

@@ -1,0 +1,21 @@
+//! Ignores the tests that compile Rust to WebAssembly, where the toolchain lacks the targets and rustup cannot add them.
+//!
+//! libtest needs that decision at compile time. A build script in a tested crate would also run for the crate's users, so this crate has it.
+
+use proc_macro::{Literal, TokenStream, TokenTree};
+
+/// The build script's reason to ignore the tests; empty where the targets are installed.
+const MISSING: &str = env!("WASM_TARGETS_MISSING");
+
+/// Marks a test that needs `wasm32-wasip1` or `wasm32-wasip2`. Put it above `#[test]`.
+#[proc_macro_attribute]
+pub fn needs_wasm_targets(_arguments: TokenStream, test: TokenStream) -> TokenStream {
+    let attribute = format!("#[cfg_attr({}, ignore = {MISSING:?})]", !MISSING.is_empty());
+    attribute.parse::<TokenStream>().expect("the attribute is valid Rust").into_iter().chain(test).collect()
+}
+
+/// Expands to the reason as a string literal, which is empty where the targets are installed.
+#[proc_macro]
+pub fn wasm_targets_missing(_arguments: TokenStream) -> TokenStream {
+    TokenTree::from(Literal::string(MISSING)).into()
+}
