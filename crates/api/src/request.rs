@@ -46,6 +46,11 @@ impl UserInfo {
         Self { name: name.into(), groups, ..Self::default() }
     }
 
+    /// Whether the user is in `system:masters`, which may do everything regardless of roles.
+    pub fn is_master(&self) -> bool {
+        self.groups.iter().any(|group| group == "system:masters")
+    }
+
     /// A controller of the control plane: `system:controller:<name>`.
     pub fn controller(name: &str) -> Self {
         Self::admin(&format!("system:controller:{name}"))

@@ -24,8 +24,6 @@ pub use self::rule::{PolicyRule, uncovered};
 use crate::ServerOptions;
 use crate::request::method_word;
 
-/// The group that may do everything, regardless of roles.
-const MASTERS: &str = "system:masters";
 /// Paths that every client may read without a role. A supervisor probes them before the roles exist.
 const HEALTH: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
@@ -90,7 +88,7 @@ pub(crate) struct Access<'a> {
 
 /// Whether a user may do everything.
 pub(crate) fn may_do_everything(user: &UserInfo) -> bool {
-    user.groups.iter().any(|group| group == MASTERS)
+    user.is_master()
 }
 
 impl<'a> Access<'a> {

@@ -143,9 +143,8 @@ pub(crate) struct Waits {
     written: Option<PersistId>,
     /// Inputs for the next step, such as reports of unsent messages.
     next: Vec<Input>,
-    /// The revision and Raft group at the last check of the member list. `placed`: the group was checked after this member caught up.
+    /// The revision and Raft group at the last check of the member list.
     listed: Option<(Revision, Membership)>,
-    placed: bool,
     diary: diary::Diary,
 }
 
@@ -308,9 +307,6 @@ impl Brain {
         if !self.plane.is_current() {
             return;
         }
-        if !std::mem::replace(&mut self.waits.placed, true) {
-            self.place(self.plane.membership());
-        }
         let view = self.plane.view();
         self.views.send_if_modified(|current| {
             let changed = current.revision() != view.revision();
@@ -319,6 +315,10 @@ impl Brain {
             }
             changed
         });
+        // Both flags let requests skip the read barrier, so they follow the view.
+        let standing = &self.process.standing;
+        standing.alone.store(group.members() == [self.id], Ordering::Release);
+        standing.is_current.store(true, Ordering::Release);
     }
 
     fn carry_out(&mut self, output: Output) {
@@ -355,10 +355,7 @@ impl Brain {
             Output::SendSnapshot { to, message, mark } => self.send_snapshot(to, message, mark),
             Output::Installed(mark) => tracing::info!(index = mark.index, "the state of another member was taken over"),
             Output::Leader(leader) => self.waits.diary.leader_changed(self.id, leader, self.last_step.mono),
-            Output::Membership(membership) => {
-                tracing::info!(member = self.id.0, ?membership, "the members changed");
-                self.place(&membership);
-            }
+            Output::Membership(membership) => tracing::info!(member = self.id.0, ?membership, "the members changed"),
             Output::Outdated { cluster, own } => self.process.fail(format!(
                 "the cluster is of feature level {cluster}, and this version of Coracle knows {own}: start the member with a newer one"
             )),
@@ -406,11 +403,6 @@ impl Brain {
             Some((boot, numbers)) => Input::Peer(to, PeerMessage::Declined { boot, numbers }),
             None => Input::Unreachable(to),
         });
-    }
-
-    /// Whether this member is the only one: then its view is always the newest.
-    fn place(&self, membership: &Membership) {
-        self.process.standing.alone.store(membership.members() == [self.id], Ordering::Relaxed);
     }
 
     fn save_snapshot(&mut self, index: u64, term: u64, view: View) {

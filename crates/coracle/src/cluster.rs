@@ -1,6 +1,8 @@
 //! A running cluster, as an embedding program sees it.
 
 mod diagnosis;
+#[cfg(test)]
+mod starting;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -17,7 +17,7 @@ use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
 use tokio::time::Instant;
 
-use crate::http::fair::{FairQueue, Turn};
+use crate::http::fair::{PriorityLevels, Turn};
 use crate::limits::Limits;
 use crate::member::Site;
 use crate::process::{Process, stopping};
@@ -34,7 +34,7 @@ pub(crate) struct Extensions {
     pub(crate) client: Client,
     /// The turns of requests that wait for a webhook. They give up their ordinary turn, so that a webhook that hangs does not
     /// hold up the request that removes it.
-    waiting: Arc<FairQueue>,
+    waiting: PriorityLevels,
     scripts: BTreeMap<String, WebhookScript>,
     /// The members' authority. It signs for no user, so no user can pose as the front proxy.
     authority: Authority,
@@ -46,7 +46,7 @@ impl Extensions {
         let limits = &site.settings.limits;
         Self {
             client: Client::new(tls::provider()),
-            waiting: FairQueue::new(Limits {
+            waiting: PriorityLevels::new(&Limits {
                 requests: limits.requests.saturating_mul(WAITING_FACTOR),
                 requests_per_client: limits.requests_per_client.saturating_mul(WAITING_FACTOR),
                 waiting_per_client: 0,

@@ -5,34 +5,41 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::body::{Body, HttpBody as _};
-use bytes::Bytes;
-use coracle_api::{Method, Reason, Request, Status, UserInfo};
+use axum::body::Body;
+use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 
 use crate::join::{CA_PATH, JOIN_PATH};
-use crate::process::{Answer, Process};
+use crate::process::{Answer, Process, starting};
 use crate::tunnel;
 use audited::Audited;
+use connections::Reserved;
+use fair::{Flow, Turn};
+use request_body::RequestBody;
 use stall::{Movement, Moving};
 
 mod admin;
 mod audited;
 pub(crate) mod body;
+mod connections;
 pub(crate) mod dashboard;
 mod explain;
 pub(crate) mod fair;
+#[cfg(test)]
+mod isolation;
 pub(crate) mod listen;
+pub(crate) mod request_body;
 mod stall;
 mod upload;
 mod watch;
 mod websocket;
+
+pub(crate) use upload::IMAGE_UPLOADS_MAX;
 
 /// Headers that the API server may read, beside those that have a field of their own.
 const PASSED_HEADERS: [&str; 4] = ["if-none-match", "impersonate-user", "impersonate-group", "impersonate-uid"];
@@ -99,10 +106,7 @@ async fn serve(
     if let CA_PATH | JOIN_PATH = parts.uri.path() {
         let nobody = UserInfo::anonymous();
         let audited = Audited::begin(process, parts, audit_id, parts.uri.path(), &nobody).await;
-        let answered = match process.access.requests.take(&nobody.name).await {
-            Ok(_turn) => admin::let_in(process, parts, body).await,
-            Err(status) => Err(status),
-        };
+        let answered = let_in(process, parts, &nobody, body).await;
         return audited.ended(answered).await;
     }
     if let Some(file) = dashboard::files::respond(parts) {
@@ -113,6 +117,7 @@ async fn serve(
     let authorization = token.map(|token| {
         dashboard::bearer(parts).map(str::to_owned).or_else(|| token.map(|token| format!("Bearer {token}")))
     });
+    let is_current = process.is_current();
     let session = dashboard::authenticate(process, parts, authorization.as_ref().ok().and_then(Option::as_deref));
     let user =
         session.unwrap_or_else(|| match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
@@ -124,12 +129,46 @@ async fn serve(
         });
     let user = match user {
         Ok(user) => user,
+        // A token's ServiceAccount is not in the view yet.
+        Err(_) if !is_current => return Err(starting()),
         Err(status) => return Err(audited::sent_away(process, parts, audit_id, status).await),
     };
     let path = decode_path(parts.uri.path())?;
     let mut audited = Audited::begin(process, parts, audit_id, &path, &user).await;
     let answered = answer(process, parts, (user, path), body, &mut audited).await;
     audited.ended(answered).await
+}
+
+/// Answers a joining machine, which has no user yet.
+async fn let_in(process: &Process, parts: &Parts, anonymous: &UserInfo, body: Body) -> Result<Response<Body>, Status> {
+    let flow = flow_of(process, parts, anonymous)?;
+    let mut body = RequestBody::admit(flow.as_ref(), body)?;
+    let asked = body.read(process, admin::USER_BYTES_MAX).await?;
+    let _turn = wait_for_turn(flow.as_ref()).await?;
+    admin::let_in(process, parts, &asked).await
+}
+
+/// The flow that a request counts for; `None` for a client in the process.
+///
+/// # Errors
+///
+/// 429 on a connection of the reserve, unless the user is in `system:masters`.
+fn flow_of(process: &Process, parts: &Parts, user: &UserInfo) -> Result<Option<Flow>, Status> {
+    if let Some(reserved) = parts.extensions.get::<Arc<Reserved>>() {
+        if !user.is_master() {
+            return Err(fair::too_many("too many connections are open"));
+        }
+        reserved.keep();
+    }
+    Ok(parts.extensions.get::<Outside>().map(|_| process.access.requests.flow(user)))
+}
+
+/// Waits for a request slot. The caller reads the body first, or a client that sends none would keep the slot.
+async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
+    match flow {
+        Some(flow) => flow.turn().await.map(Some),
+        None => Ok(None),
+    }
 }
 
 /// The answer of a health endpoint while a check fails that only the driver can make. Anonymous clients read the text, so it has no details.
@@ -157,17 +196,28 @@ async fn answer(
     if let Some(failed) = failed_check(process, &path) {
         return Ok(body::plain(coracle_api::Response::text(500, failed)));
     }
-    let counted = parts.extensions.get::<Outside>().is_some() && !is_always_answered(&path);
-    let mut turn = if counted { Some(process.access.requests.take(&user.name).await?) } else { None };
+    // No limit applies to the paths of health and version, so the server reads no body there.
+    let (flow, body) = if is_always_answered(&path) {
+        drop(body);
+        (None, Body::empty())
+    } else {
+        (flow_of(process, parts, &user)?, body)
+    };
+    let flow = flow.as_ref();
+    let mut body = RequestBody::admit(flow, body)?;
     if let Some(route) = path.strip_prefix(dashboard::ROUTES) {
-        return dashboard::serve(process, parts, route, &user, body).await;
+        let asked = body.read(process, dashboard::BODY_BYTES_MAX).await?;
+        let _turn = wait_for_turn(flow).await?;
+        return dashboard::serve(process, parts, route, &user, &asked).await;
     }
-    let client = user.name.clone();
     if explain::PATHS.contains(&path.as_str()) {
+        let _turn = wait_for_turn(flow).await?;
         return Box::pin(explain::serve(process, parts, &path, &user)).await;
     }
     if path == "/metrics" || path.starts_with("/coracle/") {
-        return admin::serve(process, parts, &path, &user, body).await;
+        // Only a client with rights over the whole cluster gets as far as the body.
+        let _turn = wait_for_turn(flow).await?;
+        return admin::serve(process, parts, &path, &user, &mut body).await;
     }
     let mut request = Request {
         method: method(&parts.method)?,
@@ -180,8 +230,8 @@ async fn answer(
         body: coracle_api::Body::Empty,
         user: user.clone(),
     };
-    if parts.extensions.get::<Outside>().is_some()
-        && !body.is_end_stream()
+    if flow.is_some()
+        && !body.is_empty()
         && let Err(status) = check_head(process, &request).await
     {
         audited.arrived(&request);
@@ -190,14 +240,15 @@ async fn answer(
     // The server does not read a body that it proxies to a pod.
     let mut passed_on = Body::empty();
     if is_proxy(&request.path) {
-        passed_on = body;
+        passed_on = body.take();
     } else {
-        let body = read_body(process, body, process.options.max_body).await?;
+        let body = body.read(process, process.options.max_body).await?;
         if !body.is_empty() {
             request.body = coracle_api::Body::Bytes(body);
         }
     }
     audited.arrived(&request);
+    let mut turn = wait_for_turn(flow).await?;
     let head = request.method == Method::Head;
     let answer = match process.answer(request, turn.as_mut()).await {
         Answer::List(listing) if audited.keeps_answers() => Answer::Response(listing.into_response()),
@@ -205,7 +256,7 @@ async fn answer(
     };
     // The client sets the pace of the rest, so the request gives up its slot.
     drop(turn);
-    let place = || counted.then(|| process.access.requests.stream(&client)).transpose();
+    let place = || flow.map(Flow::stream).transpose();
     match answer {
         Answer::Response(mut response) => {
             audited.answered(&response);
@@ -252,35 +303,6 @@ async fn check_head(process: &Process, request: &Request) -> Result<(), Status> 
     }
     process.read().await?;
     check_request(&process.options, &process.view(), request)
-}
-
-/// The whole body of a request, which has to come within the time that a client may stall.
-pub(crate) async fn read_body(process: &Process, body: Body, limit: usize) -> Result<Bytes, Status> {
-    let mut body = Limited::new(body, limit);
-    let (mut pieces, mut began) = (Vec::new(), tokio::time::Instant::now());
-    let stall = process.access.requests.limits().stall;
-    loop {
-        let late = |_| Status::failure(408, Some(Reason::Timeout), "the body of the request did not come in time");
-        match tokio::time::timeout_at(began + stall, body.frame()).await.map_err(late)? {
-            None => return Ok(joined(pieces)),
-            Some(Ok(frame)) => pieces.extend(frame.into_data().ok()),
-            Some(Err(error)) if error.downcast_ref::<LengthLimitError>().is_some() => {
-                let message = format!("Request entity too large: limit is {limit}");
-                return Err(Status::failure(413, Some(Reason::RequestEntityTooLarge), message));
-            }
-            Some(Err(error)) => {
-                return Err(Status::bad_request(format!("the body of the request cannot be read: {error}")));
-            }
-        }
-        // An image upload may take any time while it makes progress.
-        if limit > process.options.max_body {
-            began = tokio::time::Instant::now();
-        }
-    }
-}
-
-fn joined(mut pieces: Vec<Bytes>) -> Bytes {
-    if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() }
 }
 
 /// Whether a path is one of health or version.
@@ -362,6 +384,7 @@ fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use bytes::Bytes;
     use futures_util::FutureExt as _;
     use futures_util::future::BoxFuture;
     use tower::ServiceExt as _;
@@ -462,7 +485,7 @@ mod tests {
         let limits = Limits { stall: std::time::Duration::from_millis(50), ..narrow() };
         let cluster = Cluster::builder().nodes(0).limits(limits).start().await.unwrap();
         let body = Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
-        let refused = read_body(&cluster.process(), body, 100).await.unwrap_err();
+        let refused = RequestBody::admit(None, body).unwrap().read(&cluster.process(), 100).await.unwrap_err();
         assert_eq!(refused.code, 408);
         cluster.shutdown().await;
     }

@@ -2,8 +2,13 @@
 
 use std::time::Duration;
 
-/// Bounds on the clients of each member. A client is a user with all its connections, as in API Priority and Fairness.
-/// In-process clients are not counted.
+/// A client gets at most half of [`Limits::body_bytes`], and a member sends a snapshot in bodies of 4 MiB.
+const BODY_BYTES_MIN: usize = 16 << 20;
+
+/// Bounds on the clients of each member. In-process clients are not counted.
+///
+/// A client is a user with all its connections. All ServiceAccounts of a namespace are one client, because its admin can create any
+/// number of them. The group `system:masters` and the members have a second set of these bounds, so no other client takes their room.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
@@ -19,11 +24,14 @@ pub struct Limits {
     pub rate_per_client: u32,
     /// How many watches, logs and tunnels are open at one time.
     pub streams: usize,
-    /// How many of these one client can have.
+    /// How many of these one client can have. A client also gets no further one while it has as many as are free.
     pub streams_per_client: usize,
-    /// How many connections are open at one time; more wait in the operating system's queue.
+    /// How many bytes the bodies of all requests in flight have, at least 16 MiB. A client may have as many bytes as remain free.
+    /// Beyond that the answer is 429.
+    pub body_bytes: usize,
+    /// How many connections are open at one time. Further ones serve only `system:masters`, members and health checks.
     pub connections: usize,
-    /// How many of these can come from one address; more are closed at once.
+    /// How many of these can come from one address.
     pub connections_per_address: usize,
     /// How long a client may stop reading a response or sending a request before the server closes its connection.
     pub stall: Duration,
@@ -40,6 +48,7 @@ impl Default for Limits {
             rate_per_client: 20_000,
             streams: 20_000,
             streams_per_client: 10_000,
+            body_bytes: 128 << 20,
             connections: 4_096,
             connections_per_address: 3_072,
             stall: Duration::from_mins(1),
@@ -61,6 +70,9 @@ impl Limits {
         ];
         if counts.contains(&0) || self.stall.is_zero() {
             return Err("a limit of zero would shut everybody out".into());
+        }
+        if self.body_bytes < BODY_BYTES_MIN {
+            return Err("`body_bytes` must be at least 16 MiB, or the largest request finds no room".into());
         }
         Ok(())
     }

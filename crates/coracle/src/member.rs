@@ -27,7 +27,7 @@ use coracle_store::{Store, StoreOptions};
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -39,7 +39,7 @@ use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
 use crate::data_plane::{self, ApiServer, Ways};
 use crate::extensions::Extensions;
-use crate::http::fair::FairQueue;
+use crate::http::fair::PriorityLevels;
 use crate::http::listen::Doors;
 use crate::identity::Identity;
 use crate::images::Images;
@@ -274,7 +274,8 @@ impl Member {
                 authenticator,
                 sessions: http::dashboard::Sessions::default(),
                 authority: site.identity.authority.clone(),
-                requests: FairQueue::new(site.settings.limits.clone()),
+                requests: PriorityLevels::new(&site.settings.limits),
+                image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
                 audit: site.audit.clone(),
                 gate: site.gate(),
             },
@@ -287,7 +288,7 @@ impl Member {
             views: view,
             standing: Standing {
                 leads: leading.clone(),
-                // False until the log has said which members are in the group.
+                is_current: AtomicBool::new(false),
                 alone: AtomicBool::new(false),
                 removed: AtomicBool::new(false),
                 quorum: Quorum::new(empty),

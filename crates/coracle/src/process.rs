@@ -6,18 +6,19 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use coracle_api::{Reason, Request, Response, Status};
+use coracle_apiserver::rbac::check_request;
 use coracle_apiserver::{
     Callout, Heartbeats, Listing, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher,
 };
 use coracle_base::{Now, Rng};
 use coracle_disk::{BackupPieces, BackupSource};
-use coracle_engine::{may_prove_itself, needs_read};
+use coracle_engine::{is_stateless, may_prove_itself, needs_read};
 use coracle_network::DataPlane;
 use coracle_network::services::OpenPorts;
 use coracle_raft::MemberId;
 use coracle_store::{Applied, Refused, Transaction, View};
 use futures_util::future::BoxFuture;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::attendance::Origin;
@@ -27,7 +28,7 @@ use crate::brain::{Message, Settled};
 use crate::clock::Clock;
 use crate::extensions::Extensions;
 use crate::http::dashboard::Sessions;
-use crate::http::fair::{FairQueue, Turn};
+use crate::http::fair::{PriorityLevels, Turn};
 use crate::images::Images;
 use crate::join::Gate;
 use crate::key_values::KeyValues;
@@ -76,7 +77,9 @@ pub(crate) struct Access {
     pub(crate) sessions: Sessions,
     pub(crate) authority: Authority,
     /// The bounds on requests.
-    pub(crate) requests: Arc<FairQueue>,
+    pub(crate) requests: PriorityLevels,
+    /// Bounds the WebAssembly images in memory, which are too large for [`crate::Limits::body_bytes`].
+    pub(crate) image_uploads: Semaphore,
     /// The log of requests, where one is wanted.
     pub(crate) audit: Option<Arc<AuditLog>>,
     /// Lets other machines join, where the cluster can have more.
@@ -88,7 +91,9 @@ pub(crate) struct Access {
 pub(crate) struct Standing {
     /// Whether this member leads.
     pub(crate) leads: watch::Receiver<bool>,
-    /// Whether this member is the only one: then its view is always the newest.
+    /// Whether the view has every write from before this member's start. Until then the view is empty.
+    pub(crate) is_current: AtomicBool,
+    /// Whether this member is current and the only one: then its view is always the newest.
     pub(crate) alone: AtomicBool,
     /// Whether this member was removed from the cluster.
     pub(crate) removed: AtomicBool,
@@ -155,6 +160,11 @@ impl Process {
         self.views.borrow().clone()
     }
 
+    /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty until then.
+    pub(crate) fn is_current(&self) -> bool {
+        self.standing.is_current.load(Ordering::Acquire)
+    }
+
     /// A generator of its own for one request or task.
     pub(crate) fn fork_rng(&self) -> Rng {
         self.rng.lock().expect("nothing panics while it draws").fork()
@@ -197,9 +207,16 @@ impl Process {
     }
 
     async fn answer_in_term(&self, request: Request, term: Option<u64>, mut turn: Option<&mut Turn>) -> Answer {
-        let mut waits = term.is_none() && needs_read(&request) && !self.standing.alone.load(Ordering::Relaxed);
+        let is_current = self.is_current();
+        let mut waits = term.is_none()
+            && if is_current {
+                needs_read(&request) && !self.standing.alone.load(Ordering::Acquire)
+            } else {
+                // The empty view was never the cluster's state, so it does not even answer `resourceVersion=0`.
+                !is_stateless(&request) || check_request(&self.options, &self.view(), &request).is_err()
+            };
         // A write need not wait: see `may_prove_itself`. With any other result, the request runs again on a current view.
-        let again = (waits && may_prove_itself(&request)).then(|| request.clone());
+        let again = (waits && is_current && may_prove_itself(&request)).then(|| request.clone());
         if waits && again.is_none() {
             if let Err(status) = self.read().await {
                 return self.answer_from_last(&request).unwrap_or_else(|| Answer::Response(status.into()));
@@ -284,7 +301,7 @@ impl Process {
 
     /// Waits until the view has everything that was acknowledged before now.
     pub(crate) async fn read(&self) -> Result<(), Status> {
-        if self.standing.alone.load(Ordering::Relaxed) {
+        if self.standing.alone.load(Ordering::Acquire) {
             return Ok(());
         }
         let (reply, readable) = oneshot::channel();
@@ -427,6 +444,10 @@ fn no_leader() -> Status {
 
 pub(crate) fn stopping() -> Status {
     unavailable("the server is shutting down")
+}
+
+pub(crate) fn starting() -> Status {
+    unavailable("this member has just started and has not caught up with the cluster; try again")
 }
 
 fn unavailable(message: &str) -> Status {

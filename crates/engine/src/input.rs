@@ -27,12 +27,17 @@ pub fn clock_jumped(before: Now, now: Now) -> bool {
 /// Whether a request must see every earlier acknowledged write ([`Input::Read`]). The exceptions are reads with a
 /// `resourceVersion`, and stateless requests for liveness and version. A member that is alone is always up to date.
 pub fn needs_read(request: &Request) -> bool {
-    if matches!(request.path.as_str(), "/livez" | "/healthz" | "/version") {
+    if is_stateless(request) {
         return false;
     }
     let reads = matches!(request.method, coracle_api::Method::Get | coracle_api::Method::Head);
     let version = request.query.iter().find(|(name, _)| name == "resourceVersion").map_or("", |(_, value)| value);
     !reads || version.is_empty()
+}
+
+/// Whether a request asks for liveness or the version. Only its authorization can depend on the state.
+pub fn is_stateless(request: &Request) -> bool {
+    matches!(request.path.as_str(), "/livez" | "/healthz" | "/version")
 }
 
 /// Whether a request that [`needs_read`] may first run on any view. If it yields one transaction, the preconditions check its

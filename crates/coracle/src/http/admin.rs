@@ -16,7 +16,8 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Response};
 use serde_json::{Value, json};
 
-use super::{body, method, passed_headers, query, read_body, upload};
+use super::request_body::RequestBody;
+use super::{body, method, passed_headers, query, upload};
 use crate::attendance::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use crate::brain::Message;
 use crate::join::{self, CA_PATH, JOIN_PATH};
@@ -25,12 +26,15 @@ use crate::settings;
 
 /// Users of this group may do everything. Routes that grant equal power require this group, regardless of roles.
 const MASTERS: &str = "system:masters";
+/// The routes that an administrator needs most while a starting member finds no leader. They read nothing of the state.
+const WITHOUT_STATE: [&str; 4] =
+    ["/metrics", "/coracle/v1/members", "/coracle/v1/members/meet", "/coracle/v1/shutdown"];
 /// How long the name of an image or a user may be.
 const NAME_MAX: usize = 512;
 /// The attempts to change a member's record under concurrent writes.
 const CHANGE_TRIES: u32 = 5;
 /// The body of a request for a user's certificate, and for how many days one is signed.
-const USER_BYTES_MAX: usize = 64 << 10;
+pub(super) const USER_BYTES_MAX: usize = 64 << 10;
 const DAYS_DEFAULT: i64 = 365;
 const DAYS_MAX: i64 = 3650;
 
@@ -39,11 +43,15 @@ pub(super) async fn serve(
     parts: &Parts,
     path: &str,
     user: &UserInfo,
-    body: Body,
+    body: &mut RequestBody,
 ) -> Result<Response<Body>, Status> {
     let mut request = Request::new(method(&parts.method)?, path, user.clone());
     request.headers = passed_headers(&parts.headers);
-    let user = check_path(&process.options, &process.view(), &request)?;
+    let check = || check_path(&process.options, &process.view(), &request);
+    if !process.is_current() && (!WITHOUT_STATE.contains(&path) || check().is_err()) {
+        process.read().await?;
+    }
+    let user = check()?;
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
             let text = process.metrics.text(&process.view());
@@ -64,7 +72,7 @@ pub(super) async fn serve(
             Ok(json_response(&json!({ "images": images })))
         }
         ("/coracle/v1/images", &Method::PUT) => {
-            Ok(json_response(&json!(upload::image(process, name(parts)?, body).await?)))
+            Ok(json_response(&json!(upload::image(process, name(parts)?, body.take()).await?)))
         }
         ("/coracle/v1/images", &Method::DELETE) => {
             process.images.remove(&name(parts)?)?;
@@ -97,7 +105,7 @@ pub(super) async fn serve(
                 return Err(Status::bad_request(message));
             }
             check_is_master(&user, "a machine that joins is given the keys of the cluster")?;
-            let body = read_body(process, body, USER_BYTES_MAX).await?;
+            let body = body.read(process, USER_BYTES_MAX).await?;
             let asked = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
             Ok(json_response(&join::create(process, &asked).await?))
         }
@@ -110,15 +118,15 @@ pub(super) async fn serve(
         }
         ("/coracle/v1/settings", &Method::GET) => Ok(json_response(&json!(settings::of(&process.view())))),
         ("/coracle/v1/settings", &Method::PUT) => {
-            let body = read_body(process, body, USER_BYTES_MAX).await?;
+            let body = body.read(process, USER_BYTES_MAX).await?;
             Ok(json_response(&json!(settings::change(process, &body).await?)))
         }
         ("/coracle/v1/users", &Method::POST) => {
-            let body = read_body(process, body, USER_BYTES_MAX).await?;
+            let body = body.read(process, USER_BYTES_MAX).await?;
             Ok(json_response(&sign_user(process, &user, &body)?))
         }
         ("/coracle/v1/snapshot", &Method::POST) => {
-            let body = read_body(process, body, USER_BYTES_MAX).await?;
+            let body = body.read(process, USER_BYTES_MAX).await?;
             snapshot(process, &user, &body).await
         }
         ("/coracle/v1/shutdown", &Method::POST) => {
@@ -148,7 +156,7 @@ pub(super) async fn serve(
 }
 
 /// Answers a joining machine, which asks for the cluster's authority and for admission. These routes need no user.
-pub(super) async fn let_in(process: &Process, parts: &Parts, body: Body) -> Result<Response<Body>, Status> {
+pub(super) async fn let_in(process: &Process, parts: &Parts, asked: &[u8]) -> Result<Response<Body>, Status> {
     match (parts.uri.path(), &parts.method) {
         (CA_PATH, &Method::GET) => {
             let mut response = coracle_api::Response::text(200, process.access.authority.certificate.clone());
@@ -161,8 +169,7 @@ pub(super) async fn let_in(process: &Process, parts: &Parts, body: Body) -> Resu
                     "this cluster cannot have other machines: it is in memory, or its members share a process";
                 return Err(Status::bad_request(message));
             };
-            let asked = read_body(process, body, USER_BYTES_MAX).await?;
-            let admission = gate.admit(process, &asked).await?;
+            let admission = gate.admit(process, asked).await?;
             Ok(json_response(&json!(admission)))
         }
         _ => Err(Status::method_not_allowed()),
@@ -301,7 +308,7 @@ async fn transfer_lead(process: &Process, parts: &Parts) -> Result<(), Status> {
 
 /// Refuses a client that is not in `system:masters`; `because` names the power that it would gain.
 fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
-    if client.groups.iter().any(|group| group == MASTERS) {
+    if client.is_master() {
         return Ok(());
     }
     let message = format!("forbidden: User {:?} is not in the group {MASTERS:?}, and {because}", client.name);

@@ -18,7 +18,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Certified, Outside, body, passed_headers, read_body};
+use super::{Certified, Outside, body, passed_headers};
 use crate::process::Process;
 
 pub(super) mod files;
@@ -33,7 +33,7 @@ pub(super) const ROUTES: &str = "/coracle/v1/dashboard/";
 const SECONDS_DEFAULT: u64 = 8 * 3600;
 const SECONDS_MAX: u64 = 24 * 3600;
 /// The largest body of a request for a link or a session.
-const BODY_BYTES_MAX: usize = 1024;
+pub(super) const BODY_BYTES_MAX: usize = 1024;
 
 /// The user of the session that an `Authorization` header names; `None` for any other credential.
 pub(super) fn authenticate(
@@ -119,12 +119,12 @@ pub(super) async fn serve(
     parts: &Parts,
     route: &str,
     user: &UserInfo,
-    body: Body,
+    body: &[u8],
 ) -> Result<Response<Body>, Status> {
     if passed_headers(&parts.headers).iter().any(|(name, _)| name.starts_with("impersonate-")) {
         return Err(Status::bad_request("the dashboard does not impersonate; use the other user's credentials"));
     }
-    let asked = match &*read_body(process, body, BODY_BYTES_MAX).await? {
+    let asked = match body {
         [] => Asked::default(),
         body => serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?,
     };

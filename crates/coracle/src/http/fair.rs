@@ -2,11 +2,14 @@
 //!
 //! The queue gives slots to clients round-robin, not in the order of requests. So a light client waits for one free slot,
 //! however many requests other clients send.
+//!
+//! A client keeps a stream or a body for as long as it likes, so turns cannot share them. Instead a client may hold only as much as remains
+//! free: the first gets half, the next a quarter. The names "flow" and "priority level" are those of API Priority and Fairness.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use coracle_api::{Reason, Status, StatusDetails};
+use coracle_api::{Reason, Status, StatusDetails, UserInfo};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -17,9 +20,27 @@ const IDLE_MAX: usize = 1_000;
 /// Over how many seconds a rate is an average.
 const RATE_SECONDS: f64 = 2.0;
 
+/// The flow of the other members' own requests.
+const MEMBERS: &str = "system:coracle:members";
+
+/// Two queues with the same limits: one for `system:masters` and the members, and one for all other clients.
+#[derive(Debug)]
+pub(crate) struct PriorityLevels {
+    system: Arc<FairQueue>,
+    workload: Arc<FairQueue>,
+}
+
+/// The requests that count together: those of a user, or of all ServiceAccounts of a namespace.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    queue: Arc<FairQueue>,
+    client: Arc<str>,
+}
+
 /// Decides which request runs next.
 #[derive(Debug)]
-pub(crate) struct FairQueue {
+struct FairQueue {
+    is_system: bool,
     limits: Limits,
     state: Mutex<State>,
 }
@@ -28,6 +49,7 @@ pub(crate) struct FairQueue {
 struct State {
     running: usize,
     streams: usize,
+    body_bytes: usize,
     clients: BTreeMap<Arc<str>, Client>,
     /// Clients that wait, each once.
     circle: VecDeque<Arc<str>>,
@@ -37,6 +59,7 @@ struct State {
 struct Client {
     running: usize,
     streams: usize,
+    body_bytes: usize,
     waiting: VecDeque<oneshot::Sender<Turn>>,
     /// The remaining tokens of the rate limit, as of the last refill.
     tokens: f64,
@@ -57,22 +80,103 @@ pub(crate) struct StreamPlace {
     client: Arc<str>,
 }
 
-impl FairQueue {
-    pub(crate) fn new(limits: Limits) -> Arc<Self> {
-        Arc::new(Self { limits, state: Mutex::default() })
+/// The counted bytes of one body, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct BodyShare {
+    queue: Arc<FairQueue>,
+    client: Arc<str>,
+    bytes: usize,
+}
+
+impl PriorityLevels {
+    pub(crate) fn new(limits: &Limits) -> Self {
+        let level = |is_system| Arc::new(FairQueue { is_system, limits: limits.clone(), state: Mutex::default() });
+        Self { system: level(true), workload: level(false) }
     }
 
-    /// The bounds.
+    /// The bounds of each level.
     pub(crate) fn limits(&self) -> &Limits {
-        &self.limits
+        &self.system.limits
     }
 
+    /// The flow of an authenticated user. An impersonation does not change it.
+    pub(crate) fn flow(&self, user: &UserInfo) -> Flow {
+        let account = user.name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
+        let client = match account {
+            Some((namespace, _)) => format!("system:serviceaccounts:{namespace}").into(),
+            None => user.name.as_str().into(),
+        };
+        Flow { queue: Arc::clone(self.level(user.is_master())), client }
+    }
+
+    /// The flow of the other members.
+    pub(crate) fn members(&self) -> Flow {
+        Flow { queue: Arc::clone(&self.system), client: MEMBERS.into() }
+    }
+
+    fn level(&self, is_system: bool) -> &Arc<FairQueue> {
+        if is_system { &self.system } else { &self.workload }
+    }
+}
+
+impl Flow {
     /// Waits for a slot.
     ///
     /// # Errors
     ///
     /// 429 when the client asks too often, too many of its requests wait, or this one waited too long.
-    pub(crate) async fn take(self: &Arc<Self>, client: &str) -> Result<Turn, Status> {
+    pub(crate) async fn turn(&self) -> Result<Turn, Status> {
+        self.queue.take(&self.client).await
+    }
+
+    /// A place for a watch, a log or a tunnel.
+    ///
+    /// # Errors
+    ///
+    /// 429 when no place is free, or the client has too many.
+    pub(crate) fn stream(&self) -> Result<Arc<StreamPlace>, Status> {
+        self.queue.stream(&self.client)
+    }
+
+    /// A share of no bytes yet.
+    pub(crate) fn body_share(&self) -> BodyShare {
+        BodyShare { queue: Arc::clone(&self.queue), client: Arc::clone(&self.client), bytes: 0 }
+    }
+}
+
+impl BodyShare {
+    /// Raises the share to `bytes`, unless it has as many.
+    ///
+    /// # Errors
+    ///
+    /// 429 when the client would then hold more bytes than remain free.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
+        let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else { return Ok(()) };
+        let mut state = self.queue.lock();
+        let State { body_bytes, clients, .. } = &mut *state;
+        let (_, client) = self.queue.client(clients, &self.client);
+        if client.body_bytes + more > self.queue.limits.body_bytes.saturating_sub(*body_bytes + more) {
+            return Err(too_many("the bodies of the user's requests take too much memory"));
+        }
+        *body_bytes += more;
+        client.body_bytes += more;
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+impl Drop for BodyShare {
+    fn drop(&mut self) {
+        let mut state = self.queue.lock();
+        state.body_bytes -= self.bytes;
+        if let Some(client) = state.clients.get_mut(&self.client) {
+            client.body_bytes -= self.bytes;
+        }
+    }
+}
+
+impl FairQueue {
+    async fn take(self: &Arc<Self>, client: &str) -> Result<Turn, Status> {
         let waiting = match self.ask(client)? {
             Asked::Go(turn) => return Ok(turn),
             Asked::Wait(waiting) => waiting,
@@ -111,19 +215,14 @@ impl FairQueue {
         Ok(Asked::Wait(receiver))
     }
 
-    /// A place for a watch, a log or a tunnel.
-    ///
-    /// # Errors
-    ///
-    /// 429 when no place is free, or the client has too many.
-    pub(crate) fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPlace>, Status> {
+    fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPlace>, Status> {
         let mut state = self.lock();
         let State { streams, clients, .. } = &mut *state;
         let (key, client) = self.client(clients, name);
         if *streams >= self.limits.streams {
             return Err(too_many("too many watches, logs and tunnels are open"));
         }
-        if client.streams >= self.limits.streams_per_client {
+        if client.streams >= self.limits.streams_per_client.min(self.limits.streams - *streams) {
             return Err(too_many("the user has too many watches, logs and tunnels open"));
         }
         *streams += 1;
@@ -135,12 +234,21 @@ impl FairQueue {
         let known = clients.get_key_value(name).map(|(name, _)| Arc::clone(name));
         let key = known.unwrap_or_else(|| {
             if clients.len() > IDLE_MAX {
-                clients.retain(|_, client| client.running > 0 || client.streams > 0 || !client.waiting.is_empty());
+                clients.retain(|_, client| {
+                    client.running + client.streams + client.body_bytes > 0 || !client.waiting.is_empty()
+                });
             }
             name.into()
         });
         let burst = f64::from(self.limits.rate_per_client) * RATE_SECONDS;
-        let fresh = || Client { running: 0, streams: 0, waiting: VecDeque::new(), tokens: burst, at: Instant::now() };
+        let fresh = || Client {
+            running: 0,
+            streams: 0,
+            body_bytes: 0,
+            waiting: VecDeque::new(),
+            tokens: burst,
+            at: Instant::now(),
+        };
         (Arc::clone(&key), clients.entry(key).or_insert_with(fresh))
     }
 
@@ -211,8 +319,9 @@ impl Client {
 }
 
 impl Turn {
-    /// Gives this slot back for one of another queue, unless it is of that queue.
-    pub(crate) async fn move_to(&mut self, queue: &Arc<FairQueue>) -> Result<(), Status> {
+    /// Gives this slot back for one at the same level of other queues, unless it is of those queues.
+    pub(crate) async fn move_to(&mut self, levels: &PriorityLevels) -> Result<(), Status> {
+        let queue = levels.level(self.queue.is_system);
         if !Arc::ptr_eq(&self.queue, queue) {
             *self = queue.take(&self.client).await?;
         }
@@ -243,7 +352,7 @@ impl Drop for StreamPlace {
 }
 
 /// Kubernetes' words, and why.
-fn too_many(why: &str) -> Status {
+pub(super) fn too_many(why: &str) -> Status {
     let message = format!("Too many requests, please try again later: {why}");
     let details = StatusDetails { retry_after_seconds: 1, ..StatusDetails::default() };
     Status::failure(429, Some(Reason::TooManyRequests), message).with_details(details)
@@ -264,7 +373,7 @@ mod tests {
             ..Limits::default()
         };
         change(&mut limits);
-        FairQueue::new(limits)
+        PriorityLevels::new(&limits).workload
     }
 
     #[tokio::test(start_paused = true)]

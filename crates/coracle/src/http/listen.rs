@@ -1,8 +1,7 @@
 //! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated connections.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,15 +9,16 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tower::ServiceExt as _;
 
+use super::connections::{Connections, Reserved};
+use super::request_body::WINDOW_BYTES;
 use super::stall::{Movement, Watched};
 use super::{Certified, Outside};
 use crate::peers::Network;
-use crate::peers::credentials::is_peer;
+use crate::peers::credentials::{CONTROL, is_peer};
 use crate::process::Process;
 use crate::{Error, ErrorKind};
 
@@ -58,10 +58,8 @@ pub(crate) struct Doors {
 
 /// Accepts connections until the cluster stops.
 pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: Doors, router: axum::Router) {
-    let addresses = Arc::new(Addresses::new(process.access.requests.limits().connections_per_address));
-    let permits = Arc::new(Semaphore::new(process.access.requests.limits().connections));
+    let connections = Connections::new(process.access.requests.limits());
     loop {
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = process.shutdown.cancelled() => return,
@@ -75,14 +73,16 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: D
                 continue;
             }
         };
-        let Some(place) = addresses.enter(from.ip()) else {
-            tracing::debug!(%from, "one address has too many connections");
+        let Some(counted) = connections.enter(from.ip()) else {
+            tracing::debug!(%from, "too many connections are open");
             continue;
         };
         let (doors, router, process) = (doors.clone(), router.clone(), Arc::clone(&process));
         tokio::spawn(async move {
-            connection(&process, doors, (stream, from), router).await;
-            drop((permit, place));
+            tokio::select! {
+                () = connection(&process, doors, (stream, from), counted.reserved.clone(), router) => {}
+                () = counted.displaced() => {}
+            }
         });
     }
 }
@@ -99,13 +99,25 @@ async fn shake_hands(doors: Doors, stream: TcpStream) -> std::io::Result<(TlsStr
     }
 }
 
-async fn connection(process: &Process, doors: Doors, (stream, from): (TcpStream, SocketAddr), router: axum::Router) {
+async fn connection(
+    process: &Process,
+    doors: Doors,
+    (stream, from): (TcpStream, SocketAddr),
+    reserved: Option<Arc<Reserved>>,
+    router: axum::Router,
+) {
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new().with_time(SILENCE).with_interval(ASK_EVERY);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, shake_hands(doors, stream));
     let stream = match handshake.await {
-        Ok(Ok((stream, Some(network)))) => return network.accept(stream, from).await,
+        Ok(Ok((stream, Some(network)))) => {
+            // A member's other connections carry the traffic of pods, which could fill the reserve.
+            if let Some(reserved) = reserved.filter(|_| stream.get_ref().1.alpn_protocol() == Some(CONTROL)) {
+                reserved.keep();
+            }
+            return network.accept(stream, from).await;
+        }
         Ok(Ok((stream, None))) => stream,
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => return tracing::debug!("TLS handshake took too long"),
@@ -122,6 +134,9 @@ async fn connection(process: &Process, doors: Doors, (stream, from): (TcpStream,
         if let Some(user) = &user {
             request.extensions_mut().insert(user.clone());
         }
+        if let Some(reserved) = &reserved {
+            request.extensions_mut().insert(Arc::clone(reserved));
+        }
         router.clone().oneshot(request)
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -135,6 +150,7 @@ async fn connection(process: &Process, doors: Doors, (stream, from): (TcpStream,
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
+        .initial_connection_window_size(WINDOW_BYTES)
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
@@ -163,65 +179,5 @@ async fn stalled(movement: &Movement, longest: Duration) {
         if movement.is_stalled(longest) {
             return;
         }
-    }
-}
-
-/// How many connections each address has.
-#[derive(Debug)]
-struct Addresses {
-    most: usize,
-    open: Mutex<BTreeMap<IpAddr, usize>>,
-}
-
-/// One connection of an address, until it is dropped.
-struct Entered {
-    addresses: Arc<Addresses>,
-    address: IpAddr,
-}
-
-impl Addresses {
-    fn new(most: usize) -> Self {
-        Self { most, open: Mutex::default() }
-    }
-
-    fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Entered> {
-        let mut open = self.open.lock().expect("nothing panics while it holds the lock");
-        let count = open.entry(address).or_default();
-        (*count < self.most).then(|| {
-            *count += 1;
-            Entered { addresses: Arc::clone(self), address }
-        })
-    }
-}
-
-impl Drop for Entered {
-    fn drop(&mut self) {
-        let mut open = self.addresses.open.lock().expect("nothing panics while it holds the lock");
-        let left = open.get_mut(&self.address).map_or(0, |count| {
-            *count -= 1;
-            *count
-        });
-        if left == 0 {
-            open.remove(&self.address);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use super::*;
-
-    #[test]
-    fn an_address_has_so_many_connections_and_no_more() {
-        let addresses = Arc::new(Addresses::new(2));
-        let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let open = [addresses.enter(here).unwrap(), addresses.enter(here).unwrap()];
-        assert!(addresses.enter(here).is_none());
-        assert!(addresses.enter(IpAddr::V4(Ipv4Addr::BROADCAST)).is_some());
-        drop(open);
-        assert!(addresses.enter(here).is_some());
-        assert!(addresses.open.lock().unwrap().is_empty(), "who has none is forgotten");
     }
 }

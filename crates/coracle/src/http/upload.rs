@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
-use coracle_api::{Reason, Status};
+use coracle_api::Status;
 use futures_util::{Stream, StreamExt as _, stream};
 
-use super::read_body;
+use super::request_body::{RequestBody, late, unreadable};
 use crate::images::{ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive};
-use crate::process::Process;
+use crate::process::{Process, stopping};
+
+/// How many WebAssembly images a member receives at one time. Each is whole in memory, and further uploads wait.
+pub(crate) const IMAGE_UPLOADS_MAX: usize = 2;
 
 /// Takes an image in under a name.
 pub(super) async fn image(process: &Arc<Process>, name: String, body: Body) -> Result<ImageRecord, Status> {
@@ -22,7 +25,8 @@ pub(super) async fn image(process: &Arc<Process>, name: String, body: Body) -> R
     if is_archive {
         return process.images.load(&name, bounded(whole, stall, ARCHIVE_BYTES_MAX)).await;
     }
-    let bytes = read_body(process, Body::from_stream(whole), IMAGE_BYTES_MAX).await?;
+    let _permit = process.access.image_uploads.acquire().await.map_err(|_| stopping())?;
+    let bytes = RequestBody::admit(None, Body::from_stream(whole))?.read(process, IMAGE_BYTES_MAX).await?;
     let process = Arc::clone(process);
     let imported = tokio::task::spawn_blocking(move || process.images.import(&name, &bytes)).await;
     imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))?
@@ -32,13 +36,10 @@ pub(super) async fn image(process: &Arc<Process>, name: String, body: Body) -> R
 async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
     let (mut pieces, mut head) = (body.into_data_stream(), Vec::new());
     while head.len() < ARCHIVE_HEAD_BYTES {
-        let late = |_| Status::failure(408, Some(Reason::Timeout), "the body of the request did not come in time");
-        match tokio::time::timeout(stall, pieces.next()).await.map_err(late)? {
+        match tokio::time::timeout(stall, pieces.next()).await.map_err(|_| late())? {
             None => break,
             Some(Ok(piece)) => head.extend_from_slice(&piece),
-            Some(Err(error)) => {
-                return Err(Status::bad_request(format!("the body of the request cannot be read: {error}")));
-            }
+            Some(Err(error)) => return Err(unreadable(&error)),
         }
     }
     Ok((head.into(), pieces))

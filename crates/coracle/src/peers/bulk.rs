@@ -40,7 +40,9 @@ use super::tied::Tied;
 use super::{MemberReport, SentSnapshot};
 use crate::brain::Message;
 use crate::http::fair::StreamPlace;
-use crate::http::{Trusted, body as http_body_of, read_body};
+use crate::http::request_body::RequestBody;
+use crate::http::{Trusted, body as http_body_of};
+use crate::process::Process;
 
 /// The header with the user of a forwarded request.
 const USER: &str = "coracle-user";
@@ -393,8 +395,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
         (Method::GET, "/usage") => Ok(json(&process.nodes.usage.all())),
         (Method::GET, "/traffic") => Ok(json(&process.data_plane.traffic.report())),
         (Method::POST, "/whereabouts") => {
-            let body =
-                read_body(&process, request.into_body(), BODY_BYTES_MAX).await.map_err(|status| bad(status.message))?;
+            let body = read_body(&process, request.into_body(), BODY_BYTES_MAX).await?;
             let asked: Vec<MemberId> = serde_json::from_slice(&body).map_err(bad)?;
             // The address of an unreachable member would mislead the asking peer.
             let reached = asked.into_iter().filter(|member| network.reaches(*member));
@@ -405,14 +406,12 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let head = request.headers().get("coracle-piece").and_then(|value| value.to_str().ok()).unwrap_or_default();
             let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;
             sound(&state)?;
-            let piece =
-                read_body(&process, request.into_body(), PIECE_BYTES).await.map_err(|status| bad(status.message))?;
+            let piece = read_body(&process, request.into_body(), PIECE_BYTES).await?;
             let network = Arc::clone(network);
             blocking(move || network.incoming.add(from, &state, offset, &piece)).await
         }
         (Method::POST, "/state") => {
-            let body =
-                read_body(&process, request.into_body(), BODY_BYTES_MAX).await.map_err(|status| bad(status.message))?;
+            let body = read_body(&process, request.into_body(), BODY_BYTES_MAX).await?;
             let Complete { state: id, message } = serde_json::from_slice(&body).map_err(bad)?;
             sound(&id)?;
             let message = STANDARD.decode(message).map_err(bad)?;
@@ -434,8 +433,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             if request.headers().get(header::UPGRADE).is_none_or(|protocol| protocol != PASSAGE) {
                 return Err(bad(format!("the only protocol to a pod is {PASSAGE}")));
             }
-            let body =
-                read_body(&process, request.into_body(), BODY_BYTES_MAX).await.map_err(|status| bad(status.message))?;
+            let body = read_body(&process, request.into_body(), BODY_BYTES_MAX).await?;
             let Dial { node, pod, port, protocol, while_ending, from: client } =
                 serde_json::from_slice(&body).map_err(bad)?;
             let target = PodPort { node, pod: Uid::from(pod.as_str()), port, protocol, while_ending, from: client };
@@ -456,6 +454,12 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
         }
         _ => Err((StatusCode::NOT_FOUND, "members do not ask for that".to_owned())),
     }
+}
+
+async fn read_body(process: &Process, body: Body, limit: usize) -> Result<Bytes, (StatusCode, String)> {
+    let refused = |status: coracle_api::Status| bad(status.message);
+    let mut body = RequestBody::admit(Some(&process.access.requests.members()), body).map_err(refused)?;
+    body.read(process, limit).await.map_err(refused)
 }
 
 fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {

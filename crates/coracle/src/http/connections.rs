@@ -1,0 +1,142 @@
+//! Counts a member's connections, and keeps a reserve for administrators and other members.
+//!
+//! The server learns a client's name only after it has accepted the connection. So a connection beyond the limits enters the reserve.
+//! It stays there once it proves to be an administrator's or a member's. Until then a newer connection may take its place.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::limits::Limits;
+
+/// The connections beyond the limits. Six other members and a few kubectl commands need far fewer.
+const RESERVE_MAX: usize = 64;
+
+/// The open connections of one listener.
+#[derive(Debug)]
+pub(super) struct Connections {
+    total_max: usize,
+    per_address_max: usize,
+    open: Mutex<Open>,
+}
+
+#[derive(Debug, Default)]
+struct Open {
+    total: usize,
+    by_address: BTreeMap<IpAddr, usize>,
+    /// The oldest comes first.
+    reserve: VecDeque<Arc<Reserved>>,
+}
+
+/// A connection in the reserve.
+#[derive(Debug, Default)]
+pub(super) struct Reserved {
+    is_kept: AtomicBool,
+    displaced: CancellationToken,
+}
+
+/// One counted connection, until it is dropped.
+pub(super) struct Counted {
+    connections: Arc<Connections>,
+    address: IpAddr,
+    /// `None` within the limits.
+    pub(super) reserved: Option<Arc<Reserved>>,
+}
+
+impl Connections {
+    pub(super) fn new(limits: &Limits) -> Arc<Self> {
+        let (total_max, per_address_max) = (limits.connections, limits.connections_per_address);
+        Arc::new(Self { total_max, per_address_max, open: Mutex::default() })
+    }
+
+    /// Counts a new connection. `None`: administrators and members fill the reserve.
+    pub(super) fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Counted> {
+        let mut open = self.lock();
+        let mut reserved = None;
+        if open.total < self.total_max && open.by_address.get(&address).is_none_or(|&n| n < self.per_address_max) {
+            open.total += 1;
+            *open.by_address.entry(address).or_default() += 1;
+        } else {
+            if open.reserve.len() >= RESERVE_MAX {
+                let oldest = open.reserve.iter().position(|other| !other.is_kept.load(Ordering::Relaxed))?;
+                open.reserve.remove(oldest)?.displaced.cancel();
+            }
+            open.reserve.push_back(Arc::clone(reserved.insert(Arc::default())));
+        }
+        Some(Counted { connections: Arc::clone(self), address, reserved })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Open> {
+        self.open.lock().expect("nothing panics while it holds the lock")
+    }
+}
+
+impl Reserved {
+    /// Protects the connection against newer ones.
+    pub(super) fn keep(&self) {
+        self.is_kept.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Counted {
+    /// Ends when a newer connection has taken this one's place in the reserve.
+    pub(super) async fn displaced(&self) {
+        match &self.reserved {
+            Some(reserved) => reserved.displaced.cancelled().await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        let mut open = self.connections.lock();
+        if let Some(reserved) = &self.reserved {
+            return open.reserve.retain(|other| !Arc::ptr_eq(other, reserved));
+        }
+        open.total -= 1;
+        if let Some(count) = open.by_address.remove(&self.address).filter(|&count| count > 1) {
+            open.by_address.insert(self.address, count - 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+    #[test]
+    fn an_address_has_so_many_connections_and_further_ones_enter_the_reserve() {
+        let connections = Connections::new(&Limits { connections_per_address: 2, ..Limits::default() });
+        let is_ordinary = |address| connections.enter(address).unwrap().reserved.is_none();
+        let open = [connections.enter(HERE).unwrap(), connections.enter(HERE).unwrap()];
+        assert!(!is_ordinary(HERE));
+        assert!(is_ordinary(IpAddr::V4(Ipv4Addr::BROADCAST)));
+        drop(open);
+        assert!(is_ordinary(HERE));
+        let open = connections.lock();
+        assert!(open.total == 0 && open.by_address.is_empty() && open.reserve.is_empty());
+    }
+
+    #[test]
+    fn a_new_connection_displaces_the_oldest_of_the_reserve_that_is_not_kept() {
+        let connections = Connections::new(&Limits { connections: 1, ..Limits::default() });
+        let open: Vec<_> = (0..=RESERVE_MAX).map(|_| connections.enter(HERE).unwrap()).collect();
+        let keep = |counted: &Counted| counted.reserved.as_ref().unwrap().keep();
+        keep(&open[1]);
+        let newest = connections.enter(HERE).unwrap();
+        let displaced: Vec<_> = (0..open.len()).filter(|&at| open[at].displaced().now_or_never().is_some()).collect();
+        assert_eq!(displaced, [2]);
+        open[1..].iter().chain([&newest]).for_each(keep);
+        assert!(connections.enter(HERE).is_none());
+    }
+}
