@@ -14,6 +14,7 @@ tests! {
     a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service: [],
     a_new_toleration_comes_with_a_note_about_the_pods_that_exist: [],
     commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
+    up_and_down_work_with_any_server_file_that_a_power_cut_leaves: [],
     down_deletes_no_data_of_another_running_cluster: [],
     down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
     down_deletes_no_data_of_another_stopped_cluster: [],
@@ -113,6 +114,19 @@ fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
     cluster.write("kubeconfig", "apiVersion: v1\nkind: Config\n");
     assert!(cluster.coracle(&["members"]).ok().contains("leader"));
     assert_eq!(cluster.coracle(&["down"]).ok(), "Coracle has stopped on this machine.\n");
+    assert!(cluster.ended().success());
+}
+
+fn up_and_down_work_with_any_server_file_that_a_power_cut_leaves() {
+    let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    for remains in ["", &"\0".repeat(300), r#"{"server":"https://127."#] {
+        cluster.signal("KILL");
+        cluster.write("data/server.json", remains);
+        assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "No cluster was running.\n");
+        cluster.write("data/server.json", remains);
+        cluster.start(&["--nodes", "0"]);
+    }
+    assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
     assert!(cluster.ended().success());
 }
 

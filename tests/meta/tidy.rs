@@ -116,6 +116,27 @@ fn no_test_sleeps_in_real_time() {
 }
 
 /// But for functions that WASI has named.
+/// The files outside the crate `disk` that sync or rename by themselves, each with its reason.
+const OWN_WRITES: &[(&str, &str)] = &[
+    ("crates/coracle/src/audit.rs", "rotates a log"),
+    ("crates/coracle/src/volumes.rs", "syncs new folders"),
+    ("crates/images/src/files.rs", "replaces files that the node writes again at its start"),
+    ("crates/images/src/registry/layer.rs", "learns of a full disk before it reads a download"),
+    ("crates/runtime-docker/src/volume.rs", "switches projected files that the node writes again at its start"),
+];
+
+#[test]
+fn lasting_files_are_replaced_through_the_crate_that_is_tested_under_power_cuts() {
+    let is_checked = |path: &String| path.starts_with("crates/") && !path.starts_with("crates/disk/") && !is_test(path);
+    for path in sources().into_iter().filter(is_checked) {
+        let text = read(&path);
+        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+        let is_own = ["fs::rename(", "sync_all", "sync_data"].iter().any(|call| code.contains(call));
+        let has_reason = OWN_WRITES.iter().any(|(known, _)| *known == path);
+        assert!(!is_own || has_reason, "{path}: use coracle_disk::write_file, or give a reason in OWN_WRITES");
+    }
+}
+
 #[test]
 fn nothing_is_got_by_name() {
     let own: Vec<String> = sources().into_iter().filter(|path| !path.contains("/sockets/wasi3/")).collect();

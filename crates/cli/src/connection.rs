@@ -52,10 +52,10 @@ pub(crate) fn key_dir() -> Option<PathBuf> {
     Some(of_root.or_else(dirs::config_dir)?.join("coracle/keys"))
 }
 
-/// How to reach the cluster of a data directory, as far as its files say.
+/// How to reach the member that runs on a data directory.
 pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
     let read = |name: &str| std::fs::read_to_string(data_dir.join(name));
-    let Some(server) = server_file::read(data_dir)? else { return Ok(None) };
+    let Some(server) = server_file::read(data_dir) else { return Ok(None) };
     let what = || format!("cannot read {}", data_dir.display());
     let ca_certificate = read("ca.crt").with_context(what)?;
     let token = read("admin.token").with_context(what)?.trim().to_owned();

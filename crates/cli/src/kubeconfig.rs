@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle::api::yaml;
+use coracle_disk::NewFile;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -58,10 +59,7 @@ impl Owner {
     /// Whether the cluster runs now; `None` for a directory of another user.
     fn runs(&self) -> Option<bool> {
         match self {
-            Self::DataDir(directory) => {
-                server_file::path(directory).try_exists().ok()?;
-                Some(server_file::read(directory).ok().flatten().is_some_and(|server| is_running(server.pid)))
-            }
+            Self::DataDir(directory) => server_file::is_held(directory).ok(),
             Self::Process(pid) => Some(is_running(*pid)),
         }
     }
@@ -471,7 +469,7 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file that only its owner may read, as a whole. It stays with its owner; a new one gets its folder's owner.
+/// Replaces a file that only its owner may read, durably. It stays with its owner; a new one gets its folder's owner.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let what = || format!("cannot write {}", path.display());
     if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
@@ -479,22 +477,12 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     }
     // A link stays a link: the write replaces its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let mut unfinished = target.clone().into_os_string();
-    unfinished.push(".coracle-unfinished");
-    let unfinished = PathBuf::from(unfinished);
-    // An existing file is a killed process's leftover or another user's link, so never write to it.
-    let _ = fs::remove_file(&unfinished);
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(&unfinished).with_context(what)?;
+    let mut new = NewFile::begin(&target).with_context(what)?;
     #[cfg(unix)]
     if let Some((user, group)) = heir(&target).or_else(|| heir(target.parent()?)) {
-        std::os::unix::fs::fchown(&file, user, group).with_context(what)?;
+        std::os::unix::fs::fchown(new.file(), user, group).with_context(what)?;
     }
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(what)?;
-    fs::rename(&unfinished, &target).with_context(what)
+    new.file().write_all(text.as_bytes()).and_then(|()| new.finish()).with_context(what)
 }
 
 pub(crate) fn base64(bytes: &[u8]) -> String {
@@ -508,6 +496,7 @@ fn from_base64(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server_file::ServerLock;
 
     fn entry() -> Entry {
         let servers = vec!["https://127.0.0.1:6443".into(), "https://127.0.0.1:7443".into()];
@@ -523,8 +512,8 @@ mod tests {
         let directory = folder.join(name);
         fs::create_dir_all(&directory).unwrap();
         if runs {
-            let server = json!({"server": "https://127.0.0.1:6443", "pid": std::process::id()});
-            fs::write(directory.join("server.json"), server.to_string()).unwrap();
+            // The lock lasts until the tests end, as a member's does.
+            std::mem::forget(ServerLock::take(&directory, &["https://127.0.0.1:6443".into()]).unwrap());
         }
         Owner::new(Some(&directory))
     }

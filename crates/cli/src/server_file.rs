@@ -1,9 +1,11 @@
-//! `server.json` in a data directory: the address of the member that runs there. Its process locks the file until it ends.
+//! `server.json` in a data directory: the address of the member that runs there. Its process locks the file while it serves.
+//!
+//! The contents count only while the file is locked, and no lock survives a power cut. So the file needs no sync, and damage to it
+//! is harmless. It stays after a stop and is overwritten in place, because a start on a full disk could not create it.
 
-use std::fs::{self, File, TryLockError};
-use std::io::Write as _;
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
@@ -18,9 +20,6 @@ const END_WAIT: Duration = Duration::from_mins(2);
 /// The time after which a command reports a slow stop.
 pub(crate) const SLOW_STOP: Duration = Duration::from_secs(15);
 
-/// This process's file. The kernel releases its lock when the process ends, however it ends.
-static LOCKED: Mutex<Option<File>> = Mutex::new(None);
-
 /// The file's contents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ServerFile {
@@ -33,39 +32,51 @@ pub(crate) struct ServerFile {
     pub(crate) pid: u32,
 }
 
+/// This process's claim to serve a data directory. It ends with the value, or with the process.
+#[derive(Debug)]
+pub(crate) struct ServerLock {
+    _file: File,
+}
+
+impl ServerLock {
+    /// Records this process and the URLs of its members, of which there is at least one.
+    pub(crate) fn take(data_dir: &Path, servers: &[String]) -> Result<Self> {
+        let (server, others) = servers.split_first().context("the member has no address")?;
+        let contents = ServerFile { server: server.clone(), others: others.to_vec(), pid: std::process::id() };
+        let (path, text) = (path(data_dir), serde_json::to_vec(&contents)?);
+        let written = OpenOptions::new().write(true).create(true).truncate(false).open(&path).and_then(|mut file| {
+            file.write_all(&text)?;
+            file.set_len(text.len() as u64)?;
+            // Windows lets no handle write a locked file, or read one with an exclusive lock.
+            file.lock_shared().map(|()| file)
+        });
+        Ok(Self { _file: written.with_context(|| format!("cannot write {}", path.display()))? })
+    }
+}
+
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("server.json")
 }
 
-/// The file of a data directory. `None` if no member runs there.
-pub(crate) fn read(data_dir: &Path) -> Result<Option<ServerFile>> {
-    let path = path(data_dir);
-    let Ok(text) = fs::read_to_string(&path) else { return Ok(None) };
-    serde_json::from_str(&text).map(Some).with_context(|| format!("{} is damaged", path.display()))
-}
-
-/// Records this process and the URLs of its members.
-pub(crate) fn write(data_dir: &Path, server: String, others: Vec<String>) -> Result<()> {
-    let (path, text) = (path(data_dir), serde_json::to_vec(&ServerFile { server, others, pid: std::process::id() })?);
-    let mut locked = LOCKED.lock().unwrap_or_else(PoisonError::into_inner);
-    // Windows lets no handle write a locked file, or read one with an exclusive lock.
-    *locked = None;
-    let written = File::create(&path).and_then(|mut file| {
-        file.write_all(&text)?;
-        file.lock_shared().map(|()| file)
-    });
-    *locked = Some(written.with_context(|| format!("cannot write {}", path.display()))?);
-    Ok(())
-}
-
-pub(crate) fn remove(data_dir: Option<&Path>) {
-    if let Some(data_dir) = data_dir {
-        let _ = fs::remove_file(path(data_dir));
+/// Whether a process serves a data directory. An error leaves that open, as for another user's directory.
+pub(crate) fn is_held(data_dir: &Path) -> io::Result<bool> {
+    let file = match File::open(path(data_dir)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        opened => opened?,
+    };
+    match file.try_lock() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-fn is_locked(data_dir: &Path) -> bool {
-    File::open(path(data_dir)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+/// The file of a data directory. `None` if no member runs there, or if the file does not say where it listens.
+pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
+    if !is_held(data_dir).ok()? {
+        return None;
+    }
+    serde_json::from_slice(&fs::read(path(data_dir)).ok()?).ok()
 }
 
 /// The member that runs on a data directory, if any.
@@ -73,13 +84,10 @@ fn is_locked(data_dir: &Path) -> bool {
 /// Waits while a process holds the directory and does not answer. A stopping member closes its API before it removes its containers.
 pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
     let (began, mut told) = (Instant::now(), false);
-    while let (Some(ServerFile { pid, .. }), Some(entry)) = (read(data_dir)?, connection::entry_of(data_dir)?) {
+    while let (Some(ServerFile { pid, .. }), Some(entry)) = (read(data_dir), connection::entry_of(data_dir)?) {
         let connection = Connection::to(&entry)?;
         if connection.is_alive().await {
             return Ok(Some((entry, connection)));
-        }
-        if !is_locked(data_dir) {
-            break;
         }
         if began.elapsed() > END_WAIT {
             bail!("process {pid} does not answer and still uses {}; end it, and try again", data_dir.display());
@@ -97,10 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_living_process_locks_its_file_and_a_killed_one_does_not() {
-        let (living, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        write(living.path(), "https://127.0.0.1:6443".into(), Vec::new()).unwrap();
-        fs::copy(path(living.path()), path(killed.path())).unwrap();
-        assert!(is_locked(living.path()) && !is_locked(killed.path()));
+    fn the_file_counts_while_its_process_locks_it_and_damage_is_overwritten() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(path(folder.path()), [0; 700]).unwrap();
+        assert!(read(folder.path()).is_none());
+        let lock = ServerLock::take(folder.path(), &["https://127.0.0.1:6443".into()]).unwrap();
+        assert_eq!(read(folder.path()).unwrap().server, "https://127.0.0.1:6443");
+        drop(lock);
+        assert!(read(folder.path()).is_none() && !is_held(folder.path()).unwrap());
     }
 }

@@ -5,7 +5,7 @@
 //! number, and whether it is the last. So the reader notices every change, gap, cut and mixture. The key of a backup opens the
 //! whole cluster.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -13,9 +13,9 @@ use coracle_base::Timestamp;
 use coracle_base::wire::{Damage, Reader, Writer};
 use sha2::{Digest as _, Sha256};
 
-use crate::files::{self, Access, Files, Machine, UNFINISHED, folder_of};
+use crate::files::{self, Files, Machine};
 use crate::seal::{OpenError, SALT, Sealer, hexadecimal, random};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, durable};
 
 const MAGIC: &[u8; 8] = b"corback\0";
 /// How much of the contents one piece seals.
@@ -296,23 +296,12 @@ pub fn write_backup(file: &Path, pieces: BackupPieces) -> Result<(), Error> {
     write_backup_on(&Machine, file, pieces)
 }
 
-pub(crate) fn write_backup_on(files: &dyn Files, file: &Path, pieces: BackupPieces) -> Result<(), Error> {
+pub(crate) fn write_backup_on(files: &dyn Files, file: &Path, mut pieces: BackupPieces) -> Result<(), Error> {
     let failed = |source| Error::file("write", file, source);
     if files.is_there(file) {
         return Err(Error::new(ErrorKind::Invalid, format!("{} is there already", file.display())));
     }
-    let unfinished = file.with_extension(UNFINISHED);
-    let written = files.open(&unfinished, Access::New).and_then(|mut out| {
-        for piece in pieces {
-            out.write_all(&piece)?;
-        }
-        out.sync()?;
-        files.rename(&unfinished, file)
-    });
-    if written.is_err() {
-        let _ = files.remove(&unfinished);
-    }
-    written.and_then(|()| files.sync_folder(folder_of(file))).map_err(failed)
+    durable::replace_with(files, file, |out| pieces.try_for_each(|piece| out.write_all(&piece))).map_err(failed)
 }
 
 /// Everything that a backup holds. The state in it has yet to be decoded.

@@ -11,7 +11,7 @@ use coracle_raft::MemberId;
 use crate::files::{self, Files, folder_of, machine, make_folders};
 use crate::seal::{Sealer, hexadecimal, random};
 use crate::wal::snapshot_file;
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, durable};
 
 mod whole;
 
@@ -74,7 +74,7 @@ impl DataDirectory {
                     None => PathBuf::from(BESIDE),
                 };
                 let pointer = path.join(POINTER);
-                files::replace(&*files, &pointer, file.to_string_lossy().as_bytes())
+                durable::replace(&*files, &pointer, file.to_string_lossy().as_bytes())
                     .map_err(|source| Error::file("write", &pointer, source))?;
                 path.join(file)
             }
@@ -144,13 +144,13 @@ impl DataDirectory {
 
     /// Replaces a file of the directory as a whole, sealed and durable.
     pub fn write(&self, file: &str, plain: &[u8]) -> std::io::Result<()> {
-        files::replace(&*self.files, &self.path.join(file), &self.sealer.seal(file, plain))
+        durable::replace(&*self.files, &self.path.join(file), &self.sealer.seal(file, plain))
     }
 
     /// Replaces a file that holds nothing secret, as a whole and durable.
     pub fn write_plain(&self, file: &str, text: &[u8]) -> Result<(), Error> {
         let path = self.path.join(file);
-        files::replace(&*self.files, &path, text).map_err(|source| Error::file("write", &path, source))
+        durable::replace(&*self.files, &path, text).map_err(|source| Error::file("write", &path, source))
     }
 
     /// The text of a sealed file that a cluster has from its first moment: made in a new directory, and missed in any other.

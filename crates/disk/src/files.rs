@@ -71,7 +71,7 @@ impl Files for Machine {
         match access {
             Access::Read => options.read(true),
             Access::Change => options.write(true),
-            Access::New => private(options.write(true).create(true).truncate(true)),
+            Access::New => return Ok(Box::new(create(path)?)),
         };
         Ok(Box::new(options.open(path)?))
     }
@@ -134,6 +134,14 @@ impl File for fs::File {
     }
 }
 
+/// Creates an empty file for this user only. An existing one may be another user's link, so it is removed and never opened.
+pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => private(OpenOptions::new().write(true).create_new(true)).open(path),
+    }
+}
+
 /// A file that is made is for this user only.
 fn private(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
@@ -150,23 +158,6 @@ pub(crate) fn read(files: &dyn Files, path: &Path) -> io::Result<Option<Vec<u8>>
     let mut bytes = Vec::with_capacity(usize::try_from(file.length()?).unwrap_or_default());
     file.read_to_end(&mut bytes)?;
     Ok(Some(bytes))
-}
-
-/// Puts a file there as a whole and durable, in the place of one that has its name. Its folder is made when it is missing.
-pub(crate) fn replace(files: &dyn Files, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = folder_of(path);
-    make_folders(files, folder)?;
-    let unfinished = path.with_extension(UNFINISHED);
-    let written = files.open(&unfinished, Access::New).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync()
-    });
-    if let Err(error) = written.and_then(|()| files.rename(&unfinished, path)) {
-        // On a full disk it would be in the way of everything else.
-        let _ = files.remove(&unfinished);
-        return Err(error);
-    }
-    files.sync_folder(folder)
 }
 
 /// Makes a folder and those that it is in, as far as they are missing, durable.

@@ -1,10 +1,11 @@
 //! A member's data on disk: its log, its snapshots, the keys that seal them, and backups.
 //!
 //! This crate writes files and makes them durable. It treats Raft's entries and states as opaque bytes, and reports durability
-//! through the driver's callback.
+//! through the driver's callback. The other crates write their lasting files through it, too ([`write_file`]).
 
 mod backup;
 mod data_directory;
+mod durable;
 mod error;
 #[cfg(test)]
 mod faults;
@@ -17,6 +18,7 @@ pub use backup::{BackupContents, BackupHead, BackupKey, BackupPieces, BackupSour
 pub use data_directory::{
     DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members, rotate_keys,
 };
+pub use durable::{NewFile, move_into_place, write_file};
 pub use error::{Error, ErrorKind};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;

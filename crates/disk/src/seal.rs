@@ -14,7 +14,7 @@ use ring::{hmac, pbkdf2};
 use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, Files};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, durable};
 
 /// The layout of a sealed text; a newer one is refused.
 const FORMAT: u8 = 1;
@@ -152,7 +152,7 @@ impl Sealer {
             text.push_str(&hexadecimal(&key.bytes));
             text.push('\n');
         }
-        files::replace(files, &self.path, text.as_bytes()).map_err(|source| Error::file("write", &self.path, source))
+        durable::replace(files, &self.path, text.as_bytes()).map_err(|source| Error::file("write", &self.path, source))
     }
 }
 

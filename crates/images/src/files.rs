@@ -1,7 +1,7 @@
-//! Files of a node's state: another process sees a file whole or not at all, also after a loss of power where that matters.
+//! Files of a node's state: private folders, and files that need not survive a power cut. `coracle_disk` writes the lasting ones.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,17 +14,6 @@ const UNFINISHED: &str = ".unfinished-";
 /// The length of a folder's path in a tree, beyond which removal moves the folder to the top. It allows 128 levels at most.
 const NESTED_BYTES_MAX: usize = 256;
 
-/// Writes a file beside its place with these permissions, makes it durable, and moves it to its place.
-///
-/// # Errors
-///
-/// When the disk fails. The old file is there then, or none.
-pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    replace_after(path, contents, mode, File::sync_all)?;
-    // Without this the name may be lost with the power though the contents are not.
-    File::open(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?.sync_all()
-}
-
 /// Writes a file beside its place with these permissions and moves it to its place. A loss of power soon after may leave a part of the
 /// file. So this is for files that the node writes again when it starts.
 ///
@@ -32,32 +21,15 @@ pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> io::Result<(
 ///
 /// When the disk fails. The old file is there then, or none.
 pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    replace_after(path, contents, mode, |_| Ok(()))
-}
-
-/// Writes a file, does `finish` with it, and moves it to its place.
-fn replace_after(
-    path: &Path,
-    contents: &[u8],
-    mode: u32,
-    finish: impl FnOnce(&File) -> io::Result<()>,
-) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let unfinished = folder.join(format!("{UNFINISHED}{}-{number}", std::process::id()));
-    let written = write_new(&unfinished, contents, mode).and_then(|file| finish(&file));
+    let written = fs::write(&unfinished, contents).and_then(|()| set_mode(&unfinished, mode));
     let moved = written.and_then(|()| fs::rename(&unfinished, path));
     if moved.is_err() {
         let _ = fs::remove_file(&unfinished);
     }
     moved
-}
-
-fn write_new(path: &Path, contents: &[u8], mode: u32) -> io::Result<File> {
-    let mut file = File::create(path)?;
-    file.write_all(contents)?;
-    set_mode(path, mode)?;
-    Ok(file)
 }
 
 #[cfg(unix)]

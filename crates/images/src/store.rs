@@ -146,7 +146,7 @@ impl ImageStore {
 
     fn put(&self, inner: &mut Inner, digest: &str, binary: &[u8]) -> Result<(), Error> {
         if let Some(path) = self.blob_path(digest) {
-            return files::write_atomically(&path, binary, 0o600).map_err(Error::io("write", path));
+            return coracle_disk::write_file(&path, binary).map_err(Error::io("write", path));
         }
         inner.blobs.insert(digest.to_owned(), binary.into());
         Ok(())
@@ -182,7 +182,7 @@ impl ImageStore {
     fn take(&self, inner: &mut Inner, digest: &str, file: NamedTempFile) -> Result<(), Error> {
         let from = file.path().to_owned();
         if let Some(path) = self.blob_path(digest) {
-            return file.persist(&path).map(drop).map_err(|error| Error::io("write", path)(error.error));
+            return coracle_disk::move_into_place(file.path(), &path).map_err(Error::io("write", path));
         }
         let bytes = fs::read(&from).map_err(Error::io("read", from))?;
         inner.blobs.insert(digest.to_owned(), bytes.into());
@@ -328,7 +328,7 @@ impl ImageStore {
         let Some(dir) = &self.dir else { return Ok(()) };
         let path = dir.join("index.json");
         let text = serde_json::to_vec_pretty(index).map_err(|source| Error::Index { path: path.clone(), source })?;
-        files::write_atomically(&path, &text, 0o600).map_err(Error::io("write", path))
+        coracle_disk::write_file(&path, &text).map_err(Error::io("write", path))
     }
 
     /// Removes contents that no name points at. A failed removal only wastes space.

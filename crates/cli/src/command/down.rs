@@ -130,8 +130,6 @@ async fn delete(directory: &Path, named: Option<&Entry>) -> Result<()> {
             directory.display()
         );
     }
-    // After an interrupted deletion, this file would send the next `down` to a missing certificate.
-    server_file::remove(Some(directory));
     let (mut left, mut asked) = (50, false);
     // The process that held it may still be writing its last bytes.
     while let Err(error) = coracle::delete_data(directory) {

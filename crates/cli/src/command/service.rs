@@ -3,11 +3,13 @@
 mod unit;
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use coracle_disk::NewFile;
 
 use crate::args::Service;
 use crate::connection::{self, Connection};
@@ -56,8 +58,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
             unit.data_dir.display()
         );
     }
-    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, &unit.text));
-    written.with_context(|| format!("cannot write {}", path.display()))?;
+    write_unit(path, &unit.text).with_context(|| format!("cannot write {}", path.display()))?;
     manager.ask(&["daemon-reload"])?;
     manager.ask(&["enable", NAME])?;
     // Without lingering a user's services run only during a login.
@@ -84,9 +85,18 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     bail!("the service is installed, but the cluster does not answer; `{}` says why", manager.journal())
 }
 
+/// Writes a unit durably. Every user may read it, as `systemctl cat` and `service status` expect.
+fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut new = NewFile::begin(path)?;
+    #[cfg(unix)]
+    new.file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+    new.file().write_all(text.as_bytes())?;
+    new.finish()
+}
+
 /// The id of the process that serves a data directory.
 async fn answering(data_dir: &Path) -> Option<String> {
-    let (server, entry) = (crate::server_file::read(data_dir).ok()??, connection::entry_of(data_dir).ok()??);
+    let (server, entry) = (crate::server_file::read(data_dir)?, connection::entry_of(data_dir).ok()??);
     Connection::to(&entry).ok()?.is_alive().await.then(|| server.pid.to_string())
 }
 

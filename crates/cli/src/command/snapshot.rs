@@ -6,10 +6,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use coracle::{BackupSummary, ErrorKind};
-use serde_json::{Value, json};
+use coracle_disk::NewFile;
+use serde_json::json;
 
 use crate::args::{BackupKey, SnapshotCommand, Which};
-use crate::connection::{self, Connection};
+use crate::connection;
 use crate::terminal::say;
 
 pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
@@ -27,14 +28,10 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Res
     let passphrase = passphrase_file.map(passphrase).transpose()?;
     let connection = connection::connect(which).await?;
     let asked = passphrase.as_ref().map_or_else(|| json!({}), |passphrase| json!({ "passphrase": passphrase }));
-    let unfinished = file.with_extension("unfinished");
-    let saved = download(&connection, &asked, &unfinished)
-        .await
-        .and_then(|()| put_in_place(&unfinished, file).with_context(|| format!("cannot write {}", file.display())));
-    if saved.is_err() {
-        let _ = fs::remove_file(&unfinished);
-    }
-    saved?;
+    let what = || format!("cannot write {}", file.display());
+    let mut new = NewFile::begin(file).with_context(what)?;
+    connection.download("/coracle/v1/snapshot", &asked, |piece| new.file().write_all(piece).with_context(what)).await?;
+    new.finish().with_context(what)?;
     let key = passphrase.map_or(coracle::BackupKey::Found, coracle::BackupKey::Passphrase);
     match coracle::inspect_backup(file, &key) {
         Ok(summary) => {
@@ -56,24 +53,6 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Res
         }
         Err(error) => Err(error.into()),
     }
-}
-
-/// Gives a file its name, durable.
-fn put_in_place(unfinished: &Path, file: &Path) -> std::io::Result<()> {
-    fs::rename(unfinished, file)?;
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::File::open(folder)?.sync_all()
-}
-
-async fn download(connection: &Connection, asked: &Value, into: &Path) -> Result<()> {
-    let what = || format!("cannot write {}", into.display());
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut out = options.open(into).with_context(what)?;
-    connection.download("/coracle/v1/snapshot", asked, |piece| out.write_all(piece).with_context(what)).await?;
-    out.sync_all().with_context(what)
 }
 
 fn inspect(file: &Path, key: &BackupKey) -> Result<()> {

@@ -17,7 +17,7 @@ use crate::descriptions;
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::progress;
-use crate::server_file::{self, SLOW_STOP};
+use crate::server_file::{self, SLOW_STOP, ServerLock};
 use crate::terminal::{interrupted, note, say};
 
 /// The number and interval of the checks before a node port counts as closed.
@@ -74,15 +74,17 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     }
     // Both phases share one listener, because tokio drops a signal that arrives between two listeners.
     let mut interrupt = std::pin::pin!(interrupted());
-    let cluster = start(&up, joining, data_dir.as_deref(), interrupt.as_mut()).await?;
+    // `down` and the next `up` wait for this lock, so it outlasts the node's cleanup.
+    let mut lock = None;
+    let cluster = start(&up, joining, data_dir.as_deref(), &mut lock, interrupt.as_mut()).await?;
     let mut context = None;
-    let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, &mut context, interrupt).await;
+    let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, (&mut lock, &mut context), interrupt).await;
     // A cluster in memory is gone for good, and its context with it.
     let context = context.filter(|_| data_dir.is_none());
     let forgotten = context.map_or(Ok(()), |(path, context)| kubeconfig::remove(&path, &context));
     let failure = cluster.failure().map(str::to_owned);
     let stopped = stop(cluster).await;
-    server_file::remove(data_dir.as_deref());
+    drop(lock);
     match failure {
         Some(why) => bail!(why),
         None => result.and(stopped).and(forgotten),
@@ -142,6 +144,7 @@ async fn start(
     up: &Up,
     joining: Option<Joining>,
     data_dir: Option<&Path>,
+    lock: &mut Option<ServerLock>,
     interrupt: impl Future<Output = ()>,
 ) -> Result<Cluster> {
     let last = data_dir.map(coracle::last_address).transpose()?.flatten();
@@ -226,26 +229,16 @@ async fn start(
     let slow = tokio::time::sleep(SLOW);
     let mut slow = std::pin::pin!(slow);
     let mut told = last.is_none();
-    let mut answering = None;
     loop {
         tokio::select! {
-            started = starting.as_mut() => {
-                if started.is_err() {
-                    server_file::remove(answering);
-                }
-                return Ok(started?);
-            }
-            () = stop.as_mut() => {
-                server_file::remove(answering);
-                bail!("stopped before the cluster was there");
-            }
+            started = starting.as_mut() => return Ok(started?),
+            () = stop.as_mut() => bail!("stopped before the cluster was there"),
             () = slow.as_mut(), if !told => {
                 told = true;
                 say_whom_it_waits_for(data_dir);
                 // This member answers before the others are there, and then commands are wanted most.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
-                    server_file::write(directory, server_at(listen), Vec::new())?;
-                    answering = Some(directory);
+                    *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
                     // The user may need this terminal to start the other members.
                     if up.background.detach && coracle::last_members(directory).is_ok_and(|others| !others.is_empty()) {
                         say(background::SETTLED);
@@ -303,7 +296,7 @@ async fn serve(
     data_dir: Option<&Path>,
     cluster: &Cluster,
     manifests: &Manifests,
-    context: &mut Option<(PathBuf, String)>,
+    (lock, context): (&mut Option<ServerLock>, &mut Option<(PathBuf, String)>),
     interrupt: impl Future<Output = ()>,
 ) -> Result<()> {
     let address = cluster.address().context("the cluster does not listen")?;
@@ -317,7 +310,9 @@ async fn serve(
         servers: std::iter::once(server_at(address)).chain(others.iter().map(|(_, server)| server.clone())).collect(),
     };
     if let Some(directory) = data_dir {
-        server_file::write(directory, entry.server.clone(), entry.servers[1..].to_vec())?;
+        // Windows lets no handle write a locked file.
+        *lock = None;
+        *lock = Some(ServerLock::take(directory, &entry.servers)?);
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
     let written = kubeconfig::write(&path, &entry, &Owner::new(data_dir))?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{DataDirectory, LOG, MARK, POINTER, key_file};
 use crate::files::{Files, UNFINISHED, folder_of, machine, make_folders};
 use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, durable};
 
 /// The private keys that a directory has, sealed.
 const PRIVATE_KEYS: [&str; 4] = [MARK, "peer-ca.key", "sa.key", "member.key"];
@@ -169,7 +169,7 @@ fn remove_all(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     let synced = |path: &Path| files.sync_folder(path).map_err(|source| Error::file("write", path, source));
     if let Some(keys) = key_file(files, directory)? {
         removed(&keys)?;
-        removed(&keys.with_extension(UNFINISHED))?;
+        removed(&durable::temporary(&keys))?;
         synced(folder_of(&keys))?;
     }
     removed(&directory.join(POINTER))?;

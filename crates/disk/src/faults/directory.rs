@@ -8,7 +8,7 @@ use super::member::{HOME, ID, KEYS, line};
 use super::{Fault, Forgetful, seeds};
 use crate::data_directory::{DataDirectory, MARK, create_whole_on, delete_data_on, rotate_keys_on};
 use crate::wal::{begin_anew, lock, open, prepare};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, durable, files};
 
 #[test]
 fn a_file_that_finds_no_room_leaves_nothing_in_the_way_of_others() {
@@ -18,6 +18,26 @@ fn a_file_that_finds_no_room_leaves_nothing_in_the_way_of_others() {
     disk.fail_at(2, Fault::NoRoom);
     directory.write("snapshots/2", &vec![7; 100_000]).unwrap_err();
     assert_eq!(disk.files().list(&directory.path().join("snapshots")).unwrap(), ["1"]);
+}
+
+#[test]
+fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_has_returned() {
+    let path = Path::new("/home/.kube/config");
+    let (old, new) = (vec![1; 3_000], vec![2; 2_000]);
+    for (seed, operation) in seeds(20).flat_map(|seed| (1..=8).map(move |operation| (seed, operation))) {
+        for before in [None, Some(&old)] {
+            let disk = Forgetful::new(seed << 16 | operation);
+            if let Some(before) = before {
+                durable::replace(&disk, path, before).unwrap();
+            }
+            disk.fail_at(operation + seed % 3, [Fault::End, Fault::Sync, Fault::Full, Fault::End][(seed % 4) as usize]);
+            let returned = durable::replace(&disk, path, &new).is_ok();
+            disk.cut_power();
+            let found = files::read(&disk, path).unwrap();
+            let is_whole = found.as_ref() == Some(&new) || !returned && found.as_ref() == before;
+            assert!(is_whole, "seed {seed}, operation {operation}");
+        }
+    }
 }
 
 /// The texts that a cluster is born with: a public certificate, and its key.

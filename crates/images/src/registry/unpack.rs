@@ -58,8 +58,8 @@ impl Tree {
     }
 
     pub(super) fn move_to(self, folder: &Path) -> io::Result<()> {
-        fs::create_dir_all(folder.parent().unwrap_or(folder))?;
-        fs::rename(self.top.path(), folder)
+        // A pod that finds the folder after a power cut takes it for complete.
+        coracle_disk::move_into_place(self.top.path(), folder)
     }
 
     fn charge(&mut self, path: &Path, size: u64) -> io::Result<()> {

@@ -4,7 +4,6 @@
 
 use std::collections::VecDeque;
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -40,18 +39,9 @@ impl Fetched {
             ids.pop_front();
         }
         let text: String = ids.iter().flat_map(|id| [id, "\n"]).collect();
-        if let Err(error) = self.write(&text) {
+        if let Err(error) = coracle_disk::write_file(&self.file, text.as_bytes()) {
             tracing::warn!(%error, "the list of fetched images is not kept: after a restart they may pass for images that were built here");
         }
-    }
-
-    fn write(&self, text: &str) -> io::Result<()> {
-        if let Some(folder) = self.file.parent() {
-            fs::create_dir_all(folder)?;
-        }
-        let unfinished = self.file.with_extension("unfinished");
-        fs::write(&unfinished, text)?;
-        fs::rename(unfinished, &self.file)
     }
 }
 

@@ -89,7 +89,7 @@ async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs:
     Ok(file.into_std().await)
 }
 
-/// The folder appears whole or not at all. The library makes no devices and drops set-user-ID bits.
+/// The folder appears whole or not at all, also after a power cut. The library makes no devices and drops set-user-ID bits.
 fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Result<()> {
     archive.rewind()?;
     let fresh = tempfile::tempdir_in(parent)?;
@@ -101,5 +101,5 @@ fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Resul
         let _ = inside.remove_file(path).or_else(|_| inside.remove_dir(path));
     }
     std::fs::set_permissions(fresh.path(), std::fs::Permissions::from_mode(0o755))?;
-    std::fs::rename(fresh.path(), folder)
+    coracle_disk::move_into_place(fresh.path(), folder)
 }

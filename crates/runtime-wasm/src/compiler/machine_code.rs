@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use coracle_guest_contract::{is_component, not_wasm};
-use coracle_images::files;
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
 use wasmtime::component::Component;
 use wasmtime::{Engine, Module, Precompiled};
@@ -93,10 +93,13 @@ impl CodeFiles {
 
     /// Keeps code for the next start and loads it. Of a mapped file, only the pages in use take memory.
     pub(super) fn keep(&self, flavor: &Flavor, digest: &str, code: &MachineCode) -> Result<Compiled, String> {
-        if let Some(path) = self.path(flavor, digest)
-            && let Err(error) = files::write_atomically(&path, &code.0, 0o600)
-        {
-            tracing::warn!(path = %path.display(), %error, "cannot keep compiled code");
+        // Two compilations of one image would share their temporary file.
+        static WRITING: Mutex<()> = Mutex::new(());
+        if let Some(path) = self.path(flavor, digest) {
+            let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Err(error) = coracle_disk::write_file(&path, &code.0) {
+                tracing::warn!(path = %path.display(), %error, "cannot keep compiled code");
+            }
         }
         self.load(flavor, digest).map_or_else(|| code.load(&flavor.engine), Ok)
     }
