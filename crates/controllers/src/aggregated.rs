@@ -31,7 +31,7 @@ mod tests {
             cm/owner
             cm/of-fish metadata.ownerReferences=[{"apiVersion":"sea.io/v1","kind":"Fish","name":"a","uid":"1"}]
         "#;
-        let mut h = Harness::new(vec![Box::new(GarbageCollector), Box::new(NamespaceController)], fixture);
+        let mut h = Harness::new(vec![Box::new(GarbageCollector::default()), Box::new(NamespaceController)], fixture);
         h.world.delete(&key_of("namespace/pond"), None).unwrap();
         h.world.delete(&key_of("cm/owner"), Some("Orphan")).unwrap();
         h.advance(Duration::from_secs(1));

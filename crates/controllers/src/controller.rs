@@ -283,6 +283,9 @@ pub trait Controller: fmt::Debug + Send {
     /// remembers something of each key implements this method; what it remembers of others is untouched by a reconcile.
     fn forget(&mut self, _key: &ObjectKey) {}
 
+    /// Takes the last state of an object that the store has deleted. Only the garbage collector listens.
+    fn deleted(&mut self, _view: &View, _object: &Object) {}
+
     /// Takes a node's heartbeat. Only node lifecycle listens.
     fn heartbeat(&mut self, _node: &str, _now: Now) {}
 

@@ -1,9 +1,10 @@
 //! The garbage collector: objects whose owners are gone go too, and deletions that wait for dependents are finished.
 //!
 //! It works on owner references alone, over every resource there is, custom ones included; the store keeps the graph.
+//! An owner counts as gone only if a GET of it would answer 404, or if the collector saw its deletion.
 //! The rules are those of <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use coracle_api::{Object, ObjectKey, OwnerReference, Uid};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{owner_references, patch};
-use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch, aggregated};
+use crate::object::{owner_references, patch, warning};
+use crate::{Action, Context, Controller, Outcome, Watch, aggregated};
 
 /// An object with this finalizer goes after its dependents.
 const FOREGROUND: &str = "foregroundDeletion";
@@ -22,10 +23,19 @@ const ORPHAN: &str = "orphan";
 const BATCH_MAX: usize = 100;
 /// How often an owner that waits for the sweep of aggregated servers checks that such a server still exists.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(30);
+/// How often the collector looks again for an owner of a kind that is not served. Kubernetes reads discovery as often.
+const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
+/// How many deleted custom objects the collector remembers.
+const DELETED_MAX: usize = 10_000;
 
 /// The garbage collector.
 #[derive(Debug, Default)]
-pub struct GarbageCollector;
+pub struct GarbageCollector {
+    /// The last deleted custom objects that had dependents, each with its namespace. Their definition may go before those dependents.
+    deleted: BTreeMap<Uid, Arc<str>>,
+    /// The keys of `deleted`, the oldest first.
+    order: VecDeque<Uid>,
+}
 
 impl Controller for GarbageCollector {
     fn name(&self) -> &'static str {
@@ -47,7 +57,20 @@ impl Controller for GarbageCollector {
         if object.metadata().deletion_timestamp.is_some() || object.metadata().owner_references.is_empty() {
             return Outcome::default();
         }
-        collect(context.view, object).into()
+        collect(context.view, object, &self.deleted)
+    }
+
+    fn deleted(&mut self, view: &View, object: &Object) {
+        let Some(uid) = &object.metadata().uid else { return };
+        if view.owned_by(uid).next().is_some() && !view.registry().is_reserved(&object.key().resource.group) {
+            self.deleted.insert(uid.clone(), Arc::clone(&object.key().namespace));
+            self.order.push_back(uid.clone());
+        }
+        if self.order.len() > DELETED_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.deleted.remove(&oldest);
+        }
     }
 }
 
@@ -78,53 +101,74 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
 }
 
 /// The state of a referenced owner.
+#[derive(Clone, Copy, PartialEq)]
 enum Owner {
     /// The owner exists and stays.
     Solid,
-    /// There is no such object (any more), or it may not own this one.
+    /// The dependent's namespace, or the cluster, has no such object.
     Gone,
+    /// The owner is gone for this dependent, but exists in another namespace.
+    Elsewhere,
     /// The owner waits for the deletion of its dependents.
     Waiting,
+    /// The cluster does not serve the owner's kind in that version, so the collector cannot look for it.
+    Unserved,
+    /// A cluster-scoped object names a namespaced owner, so the collector has no namespace to look in.
+    Namespaced,
 }
 
 fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owner {
-    let Some(owner) = view.by_uid(&reference.uid) else {
+    let (found, namespace) = (view.by_uid(&reference.uid), &dependent.key().namespace);
+    let is_reachable = |owner: &Object| owner.key().namespace.is_empty() || owner.key().namespace == *namespace;
+    if let Some(owner) = found.filter(|owner| is_reachable(owner) && *owner.key().name == reference.name) {
+        return if waits(owner, FOREGROUND) { Owner::Waiting } else { Owner::Solid };
+    }
+    let (group, version) = reference.api_version.split_once('/').unwrap_or(("", &reference.api_version));
+    if aggregated::servers(view).any(|service| service["spec"]["group"] == group) {
         // No view has the objects of an aggregated server. The sweep asks that server.
-        let group = reference.api_version.split_once('/').unwrap_or_default().0;
-        let is_remote = aggregated::servers(view).any(|service| service["spec"]["group"] == group);
-        return if is_remote { Owner::Solid } else { Owner::Gone };
-    };
-    if dependent.key().namespace.is_empty() && !owner.key().namespace.is_empty() {
-        // A cluster-scoped object cannot be owned from within a namespace: the intent is unclear, so the object stays.
         return Owner::Solid;
     }
-    let reachable = owner.key().namespace.is_empty() || owner.key().namespace == dependent.key().namespace;
-    if !reachable || *owner.key().name != reference.name {
-        return Owner::Gone;
+    match view.registry().by_gvk(group, version, &reference.kind) {
+        None => Owner::Unserved,
+        Some(resource) if resource.namespaced && namespace.is_empty() => Owner::Namespaced,
+        Some(_) if found.is_some_and(|owner| !is_reachable(owner)) => Owner::Elsewhere,
+        Some(_) => Owner::Gone,
     }
-    if waits(owner, FOREGROUND) { Owner::Waiting } else { Owner::Solid }
+}
+
+/// Whether the collector is about to delete an object, because all its owners are gone.
+pub(crate) fn is_garbage(view: &View, object: &Object) -> bool {
+    let references = &object.metadata().owner_references;
+    let is_gone = |reference| matches!(owner_of(view, object, reference), Owner::Gone | Owner::Elsewhere);
+    !references.is_empty() && references.iter().all(is_gone)
 }
 
 /// Deletes an object none of whose owners stays, or drops the references to those that are gone.
-fn collect(view: &View, object: &Arc<Object>) -> Vec<Action> {
-    let (mut solid, mut lost, mut waiting) = (0, Vec::new(), false);
-    let mut actions = Vec::new();
-    for reference in &object.metadata().owner_references {
-        match owner_of(view, object, reference) {
-            Owner::Solid => solid += 1,
-            Owner::Gone => lost.push(reference),
-            Owner::Waiting => {
-                waiting = true;
-                lost.push(reference);
-            }
+fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>) -> Outcome {
+    let (mut lost, mut waiting, mut outcome) = (Vec::new(), false, Outcome::default());
+    let references = &object.metadata().owner_references;
+    let was_deleted = |reference: &OwnerReference| {
+        deleted
+            .get(&reference.uid)
+            .is_some_and(|namespace| namespace.is_empty() || *namespace == object.key().namespace)
+    };
+    for reference in references {
+        let owner = owner_of(view, object, reference);
+        waiting |= owner == Owner::Waiting;
+        match owner {
+            Owner::Solid | Owner::Namespaced => {}
+            Owner::Unserved if !was_deleted(reference) => outcome.requeue_after = Some(DISCOVERY_PERIOD),
+            Owner::Unserved | Owner::Gone | Owner::Elsewhere | Owner::Waiting => lost.push(reference),
         }
-        actions.extend(complain(view, object, reference));
+        if matches!(owner, Owner::Elsewhere | Owner::Namespaced) {
+            outcome.actions.push(invalid_namespace(object, reference));
+        }
     }
-    if solid > 0 {
+    if lost.len() < references.len() {
         if !lost.is_empty() {
-            actions.push(without_references(object, |reference| lost.contains(&reference)));
+            outcome.actions.push(without_references(object, |reference| lost.contains(&reference)));
         }
-        return actions;
+        return outcome;
     }
     let has_dependents = object.metadata().uid.as_ref().is_some_and(|uid| view.owned_by(uid).next().is_some());
     let has = |finalizer: &str| object.metadata().finalizers.iter().any(|own| own == finalizer);
@@ -135,7 +179,7 @@ fn collect(view: &View, object: &Arc<Object>) -> Vec<Action> {
     } else {
         "Background"
     };
-    actions.push(Action::Delete {
+    outcome.actions.push(Action::Delete {
         key: object.key().clone(),
         uid: object.metadata().uid.clone(),
         // Owners may have been added since: then it is looked at again.
@@ -143,22 +187,17 @@ fn collect(view: &View, object: &Arc<Object>) -> Vec<Action> {
         propagation: Some(propagation),
         grace_period: None,
     });
-    actions
+    outcome
 }
 
-/// Warns of an owner in another namespace, which does not count.
-fn complain(view: &View, object: &Object, reference: &OwnerReference) -> Option<Action> {
-    let owner = view.by_uid(&reference.uid)?;
-    let (theirs, own) = (&owner.key().namespace, &object.key().namespace);
-    if theirs.is_empty() || theirs == own {
-        return None;
-    }
+/// Warns of an owner that cannot be in the object's namespace.
+fn invalid_namespace(object: &Object, reference: &OwnerReference) -> Action {
+    let own = &object.key().namespace;
     let message = format!(
         "ownerRef [{}/{}, namespace: {own}, name: {}, uid: {}] does not exist in namespace {own:?}",
         reference.api_version, reference.kind, reference.name, reference.uid
     );
-    let uid = object.metadata().uid.as_ref();
-    Some(Action::Event(EventRecord::new(object.key(), uid, EventType::Warning, "OwnerRefInvalidNamespace", message)))
+    warning(object, "OwnerRefInvalidNamespace", message)
 }
 
 /// `Orphan`: dependents forget the owner, then the owner goes.

@@ -106,7 +106,7 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(AutoscalerController::default()),
         Box::new(CrdNamingController),
         Box::new(CrdFinalizer),
-        Box::new(GarbageCollector),
+        Box::new(GarbageCollector::default()),
         Box::new(EndpointSliceMirroringController::new(rng.fork())),
         Box::new(JobController::new(rng.fork())),
         Box::new(CronJobController::default()),

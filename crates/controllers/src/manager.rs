@@ -97,7 +97,13 @@ impl Manager {
         self.pods.follow(view);
         match (&change.old, &change.new) {
             (Some(old), Some(new)) => self.wake_for_update(view, old, new),
-            (Some(only), None) | (None, Some(only)) => self.wake(view, only),
+            (Some(old), None) => {
+                for controller in &mut self.controllers {
+                    controller.deleted(view, old);
+                }
+                self.wake(view, old);
+            }
+            (None, Some(new)) => self.wake(view, new),
             (None, None) => {}
         }
     }

@@ -5,6 +5,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use coracle_api::registry::Registry;
 use coracle_api::resources as r;
 use coracle_api::{Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Revision, Status, canonical_json};
 use coracle_base::{Instant, Now, Timestamp};
@@ -16,7 +17,7 @@ use crate::{Action, Context, Controller, Manager, Patch, PodIndex};
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
 
-const KINDS: [(&str, GroupResource, Gvk); 21] = [
+const KINDS: [(&str, GroupResource, Gvk); 23] = [
     ("apiservice", r::API_SERVICES, r::API_SERVICE),
     ("clusterrole", r::CLUSTER_ROLES, r::CLUSTER_ROLE),
     ("cm", r::CONFIG_MAPS, r::CONFIG_MAP),
@@ -38,6 +39,8 @@ const KINDS: [(&str, GroupResource, Gvk); 21] = [
     ("csr", r::CERTIFICATE_SIGNING_REQUESTS, r::CERTIFICATE_SIGNING_REQUEST),
     ("pvc", r::PERSISTENT_VOLUME_CLAIMS, r::PERSISTENT_VOLUME_CLAIM),
     ("vac", r::VOLUME_ATTRIBUTES_CLASSES, r::VOLUME_ATTRIBUTES_CLASS),
+    ("crd", r::CUSTOM_RESOURCE_DEFINITIONS, r::CUSTOM_RESOURCE_DEFINITION),
+    ("widget", GroupResource::builtin("example.com", "widgets"), Gvk::builtin("example.com", "v1", "Widget")),
 ];
 
 #[derive(Debug)]
@@ -323,9 +326,7 @@ fn gvk(resource: &GroupResource) -> Gvk {
 pub(crate) fn key_of(text: &str) -> ObjectKey {
     let (kind, name) = text.split_once('/').unwrap();
     let (_, resource, _) = KINDS.into_iter().find(|(short, ..)| *short == kind).expect("a kind of the table");
-    if [r::CLUSTER_ROLES, r::NODES, r::NAMESPACES, r::CERTIFICATE_SIGNING_REQUESTS, r::VOLUME_ATTRIBUTES_CLASSES]
-        .contains(&resource)
-    {
+    if Registry::builtin().by_group_resource(&resource).is_some_and(|served| !served.namespaced) {
         return ObjectKey::new(resource, "", name);
     }
     let (namespace, name) = name.split_once('/').unwrap_or(("default", name));

@@ -304,7 +304,7 @@ impl Sweep {
         missing.into_iter().map(|(path, uid)| Task::Find(path, uid)).collect()
     }
 
-    /// `None` for an unknown kind. Its dependents stay, as in Kubernetes.
+    /// `None` for an unknown kind, and for a namespaced owner of a cluster-scoped item. The item stays then, as in Kubernetes.
     fn place_of(&self, item: &Item, owner: &OwnerReference) -> Option<(String, Uid)> {
         let (kind, registry) = (kind_of(owner), self.view.registry());
         let stored = || registry.resources_of(&kind.0).find(|one| one.gvk.kind == kind.1).map(Collection::of);
@@ -333,6 +333,7 @@ impl Sweep {
                 Some(ORPHAN) => is_orphan = true,
                 _ if is_deleted => kept.push(owner),
                 None if self.place_of(item, owner).is_none_or(|place| !self.gone.contains(&place)) => kept.push(owner),
+                Some(_) if self.place_of(item, owner).is_none() => kept.push(owner),
                 _ => {}
             }
         }

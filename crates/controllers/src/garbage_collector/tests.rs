@@ -1,4 +1,4 @@
-use coracle_api::resources::{PODS, REPLICA_SETS};
+use coracle_api::resources::{CLUSTER_ROLES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS};
 use expect_test::expect;
 use serde_json::json;
 
@@ -14,7 +14,7 @@ const TREE: &str = "
 ";
 
 fn harness() -> Harness {
-    Harness::new(vec![Box::new(GarbageCollector)], TREE)
+    Harness::new(vec![Box::new(GarbageCollector::default())], TREE)
 }
 
 #[test]
@@ -58,11 +58,11 @@ fn an_orphaning_deletion_leaves_the_dependents_without_owner() {
 #[test]
 fn one_owner_that_stays_is_enough_and_references_to_the_others_go() {
     let dangling = r#"{"apiVersion":"v1","kind":"ConfigMap","name":"gone","uid":"no-such-uid"}"#;
-    let mut world = check(GarbageCollector, "pod/p", "cm/owner\npod/p owner=cm/owner", expect![[""]]);
+    let mut world = check(GarbageCollector::default(), "pod/p", "cm/owner\npod/p owner=cm/owner", expect![[""]]);
     let view = world.view();
     let solid = view.object(&key_of("pod/p")).unwrap().value(None)["metadata"]["ownerReferences"][0].to_string();
     world.apply_line(&format!("pod/p metadata.ownerReferences=[{solid},{dangling}]"));
-    crate::testing::run(&mut GarbageCollector, "pod/p", &mut world);
+    crate::testing::run(&mut GarbageCollector::default(), "pod/p", &mut world);
     assert!(world.field("pod/p", "metadata.ownerReferences").contains("owner"));
     assert!(!world.field("pod/p", "metadata.ownerReferences").contains("gone"));
 }
@@ -70,7 +70,7 @@ fn one_owner_that_stays_is_enough_and_references_to_the_others_go() {
 #[test]
 fn an_owner_in_another_namespace_is_none() {
     let world = check(
-        GarbageCollector,
+        GarbageCollector::default(),
         "pod/p",
         "
         cm/far/owner
@@ -88,7 +88,7 @@ fn an_owner_in_another_namespace_is_none() {
 /// Pods that each own the next, the last one the first; with the uids that the world gives them.
 fn circle(size: usize) -> Harness {
     let names: Vec<String> = (1..=size).map(|n| format!("pod/p{n}")).collect();
-    let mut h = Harness::new(vec![Box::new(GarbageCollector)], &names.join("\n"));
+    let mut h = Harness::new(vec![Box::new(GarbageCollector::default())], &names.join("\n"));
     for n in 1..=size {
         let owner = if n == 1 { size } else { n - 1 };
         let reference = json!([{"apiVersion": "v1", "kind": "Pod", "name": format!("p{owner}"), "uid": format!("uid-{owner}"), "blockOwnerDeletion": true}]);
@@ -126,4 +126,62 @@ fn a_waiting_owner_wakes_no_dependent_that_already_terminates() {
     h.world.delete(&key_of("rs/web-1"), Some("Foreground")).unwrap();
     let view = h.world.view();
     assert_eq!(concerned(&view, view.object(&key_of("rs/web-1")).unwrap()), ["rs/web-1", "pod/web-b"].map(key_of));
+}
+
+const WIDGET: &str = r#"{"apiVersion":"example.com/v1","kind":"Widget","name":"a","uid":"w"}"#;
+
+/// The fixture of an established definition of widgets, in one version.
+fn widgets(version: &str) -> String {
+    let spec = json!({"scope": "Namespaced", "versions": [{"name": version, "served": true, "storage": true}]});
+    let status =
+        json!({"acceptedNames": {"kind": "Widget"}, "conditions": [{"type": "Established", "status": "True"}]});
+    format!("crd/widgets.example.com spec={spec} status={status}")
+}
+
+#[test]
+fn a_dependent_of_a_kind_that_is_not_served_stays_until_the_collector_can_look_for_its_owner() {
+    let mut h = harness();
+    h.apply(&format!("pvc/data metadata.ownerReferences=[{WIDGET}]"));
+    h.advance(DISCOVERY_PERIOD * 2);
+    assert_eq!(h.world.log, "");
+    h.apply(&widgets("v2"));
+    h.advance(DISCOVERY_PERIOD * 2);
+    assert_eq!(h.world.log, "", "the reference names another version");
+    h.apply(&widgets("v1"));
+    h.advance(DISCOVERY_PERIOD);
+    assert_eq!(h.world.log, "delete PersistentVolumeClaim/data\n");
+}
+
+#[test]
+fn an_owner_that_is_gone_does_not_take_a_dependent_with_an_owner_of_an_unknown_kind() {
+    let gone = r#"{"apiVersion":"v1","kind":"ConfigMap","name":"gone","uid":"g"}"#;
+    let mut h = harness();
+    h.change(&format!("pvc/data metadata.ownerReferences=[{gone},{WIDGET}]"));
+    assert_eq!(h.world.names(&PERSISTENT_VOLUME_CLAIMS), ["data"]);
+}
+
+#[test]
+fn a_cluster_scoped_dependent_of_a_namespaced_owner_gets_a_warning_and_outlives_it() {
+    let mut h = harness();
+    h.change("cm/owner \n clusterrole/role owner=cm/owner \n namespace/shop owner=cm/owner");
+    h.world.remove("cm/owner");
+    h.advance(DISCOVERY_PERIOD * 2);
+    assert_eq!([h.world.names(&CLUSTER_ROLES), h.world.names(&NAMESPACES)], [["role"], ["shop"]]);
+    let warning =
+        "event ClusterRole/role Warning OwnerRefInvalidNamespace ownerRef [v1/ConfigMap, namespace: , name: owner";
+    assert!(h.world.log.contains(warning), "{}", h.world.log);
+}
+
+#[test]
+fn a_dependent_follows_a_deleted_owner_whose_definition_went_with_it() {
+    let mut h = harness();
+    h.change(&format!("{} \n widget/a metadata.uid=w", widgets("v1")));
+    for dependent in ["pvc/data", "clusterrole/role"] {
+        h.change(&format!("{dependent} metadata.ownerReferences=[{WIDGET}]"));
+    }
+    h.world.remove("widget/a");
+    h.world.remove("crd/widgets.example.com");
+    h.settle();
+    assert!(h.world.names(&PERSISTENT_VOLUME_CLAIMS).is_empty());
+    assert_eq!(h.world.names(&CLUSTER_ROLES), ["role"]);
 }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Ordinals, set_named, split};
 use crate::Action;
+use crate::garbage_collector::is_garbage;
 use crate::object::{controller_reference, from_template, list, owner_references, patch, text};
 
 /// The sets that a claim may belong to. The names of templates and of sets may both contain dashes.
@@ -62,11 +63,8 @@ impl Ordinals<'_> {
     pub(super) fn doomed_claim(&self, ordinal: i64) -> Option<ObjectKey> {
         let view = self.round.context.view;
         self.claims(ordinal).map(|(_, key)| key).find(|key| {
-            view.object(key).is_some_and(|claim| {
-                let owners = &claim.metadata().owner_references;
-                claim.metadata().deletion_timestamp.is_some()
-                    || (!owners.is_empty() && owners.iter().all(|owner| view.by_uid(&owner.uid).is_none()))
-            })
+            view.object(key)
+                .is_some_and(|claim| claim.metadata().deletion_timestamp.is_some() || is_garbage(view, claim))
         })
     }
 

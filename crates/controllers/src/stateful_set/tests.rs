@@ -10,7 +10,8 @@ const PARTITION: &str = "spec.updateStrategy.rollingUpdate.partition";
 const RETENTION: &str = "spec.persistentVolumeClaimRetentionPolicy";
 
 fn set(fields: &str) -> Harness {
-    let mut h = Harness::new(vec![Box::new(StatefulSetController::default()), Box::new(GarbageCollector)], "");
+    let mut h =
+        Harness::new(vec![Box::new(StatefulSetController::default()), Box::new(GarbageCollector::default())], "");
     h.change(&format!("sts/db replicas=3 {fields}"));
     h
 }
@@ -209,4 +210,12 @@ fn two_billion_replicas_that_are_refused_cost_one_request_at_a_time() {
     h.change(&format!("sts/db replicas={0} spec.ordinals.start={0}", i32::MAX));
     assert!(h.world.log.contains("FailedCreate Error creating: exceeded quota"));
     assert!(!h.world.log.contains("db-2147483648"));
+}
+
+#[test]
+fn a_pod_uses_a_restored_claim_whose_owner_is_of_an_unknown_kind() {
+    let owner = r#"{"apiVersion":"example.com/v1","kind":"Database","name":"db","uid":"d"}"#;
+    let h = set(&format!("{CLAIMS} \n pvc/my-data-db-0 metadata.ownerReferences=[{owner}]"));
+    assert_eq!(pods(&h), "0:v1");
+    assert!(!h.world.log.contains("PersistentVolumeClaim"), "{}", h.world.log);
 }

@@ -115,3 +115,14 @@ fn a_terminating_namespace_loses_its_objects_and_names_a_server_that_does_not_an
     let why = r#"APIService "v1.lake.example.com" is not available; mend it or delete it"#;
     assert_eq!(pair.own.get(POND)["status"]["conditions"][0]["message"], why);
 }
+
+#[test]
+fn a_cluster_scoped_dependent_outlives_the_foreground_deletion_of_a_namespaced_owner() {
+    const CLASSES: &str = "/apis/scheduling.k8s.io/v1/priorityclasses";
+    let mut pair = Pair::new();
+    let fish = pair.fish("fish", &[]);
+    pair.own.ok(Post, CLASSES, json!({"metadata": metadata("of-fish", &[&fish]), "value": 1}));
+    pair.sea.ok(Delete, &format!("{FISH}/fish?propagationPolicy=Foreground"), Value::Null);
+    pair.sweep();
+    assert_eq!(names(&pair.own.get(CLASSES)), ["of-fish"]);
+}
