@@ -83,6 +83,7 @@ mod seat;
 mod settings;
 mod signer;
 mod start;
+mod system;
 mod tls;
 mod tokens;
 mod tunnel;

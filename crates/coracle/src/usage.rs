@@ -11,6 +11,8 @@ use coracle_base::Now;
 use coracle_node::Heartbeat;
 use coracle_node::runtime::Usage;
 
+use crate::system::{self, Memory};
+
 /// The ticks a second of `/proc/stat`: `USER_HZ`, the same on every Linux.
 const TICKS: u64 = 100;
 
@@ -109,21 +111,17 @@ fn a_second(nanos: u64, window: Duration) -> u64 {
 
 /// The machine's CPU time since boot, and its used memory without reclaimable pages. `None` if the system does not report them.
 pub(crate) fn machine() -> Option<Usage> {
-    let (stat, memory) = (fs::read_to_string("/proc/stat").ok()?, fs::read_to_string("/proc/meminfo").ok()?);
-    read(&stat, &memory)
+    read(&fs::read_to_string("/proc/stat").ok()?, system::memory()?)
 }
 
-fn read(stat: &str, memory: &str) -> Option<Usage> {
+fn read(stat: &str, memory: Memory) -> Option<Usage> {
     // user, nice, system, idle, waiting, interrupts, soft interrupts (`proc_stat(5)`); all but the fourth and fifth are work.
     let counts = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().map(|count| count.parse::<u64>().ok());
     let counts = counts.take(7).collect::<Option<Vec<u64>>>()?;
     let ticks: u64 =
         counts.iter().enumerate().filter(|(place, _)| !matches!(place, 3 | 4)).map(|(_, ticks)| ticks).sum();
-    let kibibytes = |name: &str| -> Option<u64> {
-        memory.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
-    };
-    let used = kibibytes("MemTotal:")?.saturating_sub(kibibytes("MemAvailable:")?);
-    Some(Usage { cpu_nanos: ticks * (1_000_000_000 / TICKS), memory_bytes: used << 10, fuel: None })
+    let memory_bytes = memory.capacity.saturating_sub(memory.available);
+    Some(Usage { cpu_nanos: ticks * (1_000_000_000 / TICKS), memory_bytes, fuel: None })
 }
 
 #[cfg(test)]
@@ -164,10 +162,9 @@ mod tests {
     #[test]
     fn a_machine_uses_what_is_not_idle_and_not_to_be_had_back() {
         let stat = "cpu  100 1 50 5000 9 2 3 0 0 0\ncpu0 1 1 1 1 1 1 1 0 0 0\n";
-        let memory = "MemTotal:       1000 kB\nMemFree:         100 kB\nMemAvailable:    400 kB\n";
+        let memory = Memory { capacity: 1000 << 10, available: 400 << 10 };
         let used = read(stat, memory).unwrap();
         assert_eq!((used.cpu_nanos, used.memory_bytes), (1_560_000_000, 600 << 10));
         assert_eq!(read("intr 1", memory), None);
-        assert_eq!(read(stat, "MemTotal: 1 kB"), None);
     }
 }

@@ -15,14 +15,11 @@ pub(super) fn hostname() -> String {
     if coracle_api::selector::is_dns_subdomain(&name) { name } else { "coracle".into() }
 }
 
-/// The machine's cores and memory.
+/// The machine's cores and memory, or those of the process's cgroup.
 #[cfg(feature = "wasm")]
 pub(super) fn machine_capacity() -> Capacity {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get) as u64;
-    let memory = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
-        let kibibytes = text.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok()?;
-        Some(kibibytes << 10)
-    });
+    let memory = crate::system::memory().map(|memory| memory.capacity);
     Capacity { cpu_millis: cores * 1000, memory: memory.unwrap_or(4 << 30), pods: 110 }
 }
 
