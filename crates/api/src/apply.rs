@@ -260,7 +260,9 @@ impl Apply<'_> {
         }
         let mut object = merge::merge(self.schema, self.spec, Some(self.base), self.config);
         if let Some(previous) = &previous {
-            object = self.prune(object, previous, &mine, &managed, versions);
+            let pruned = self.prune(object, previous, &mine, &managed, versions);
+            // No manager owns an empty list, so pruning removes it. A null takes effect only once pruning has emptied its place.
+            object = merge::merge(self.schema, self.spec, Some(&pruned), self.config);
         }
         let comparison = compare_owned(
             self.schema,

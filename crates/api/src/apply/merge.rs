@@ -30,10 +30,12 @@ pub(super) fn merge(schema: &Schema, spec: Spec<'_>, live: Option<&Value>, confi
     }
 }
 
-/// An explicit null replaces a value that is one, but does not change a value that merges.
+/// An explicit null replaces a leaf and an empty value. It does not change a value with parts that merge.
 fn nothing_given(schema: &Schema, spec: Spec<'_>, live: Option<&Value>) -> Value {
+    let is_empty =
+        |live: &Value| live.as_object().is_some_and(Map::is_empty) || live.as_array().is_some_and(Vec::is_empty);
     match live {
-        Some(live) if !matches!(spec.parts(schema, live), Parts::Leaf) => live.clone(),
+        Some(live) if !is_empty(live) && !matches!(spec.parts(schema, live), Parts::Leaf) => live.clone(),
         _ => Value::Null,
     }
 }

@@ -13,14 +13,14 @@ use crate::schema::{Schema, Shape};
 /// The merged object without the fields that were given up.
 ///
 /// `last` has the fields of the manager's previous apply. `managed` has all owned fields, including the new configuration's. A
-/// struct goes with its last field. A field that never had an owner stays as long as its parent.
+/// struct goes with its last field, unless a manager owns the struct itself. A field that never had an owner stays as long as its parent.
 pub(super) fn prune(schema: &Schema, spec: Spec<'_>, merged: Value, last: &FieldSet, managed: &FieldSet) -> Value {
     if last.difference(managed).is_empty() {
         return merged;
     }
     let table = Table { schema, spec };
     let pruned = table.restore(&merged, &table.remove(&merged, last), managed);
-    table.finish(merged, &pruned, last)
+    table.finish(&merged, &pruned, last)
 }
 
 /// [`prune`] where the managers used several versions. `managed` has their paths by `apiVersion`. `None` without a conversion.
@@ -42,7 +42,7 @@ pub(super) fn prune_across(
         let other = Table { schema: &schema, spec: Spec::of_type(&shape) };
         pruned = other.restore(&whole, &convert(&pruned, version)?.1, owned);
     }
-    let pruned = table.finish(whole.clone(), &convert(&pruned, &last.api_version)?.1, &last.fields);
+    let pruned = table.finish(&whole, &convert(&pruned, &last.api_version)?.1, &last.fields);
     // A conversion may lose fields, so an object that loses none by pruning is not converted back.
     if pruned == whole { Some(merged.clone()) } else { Some(convert(&pruned, merged["apiVersion"].as_str()?)?.1) }
 }
@@ -65,18 +65,18 @@ impl Table<'_> {
 
     /// Step 1: removes all fields of the previous apply.
     fn remove(self, merged: &Value, last: &FieldSet) -> Value {
-        without(self.schema, self.spec, merged, &self.named(last)).unwrap_or_default()
+        without(self.schema, self.spec, merged, &self.named(last))
     }
 
     /// Step 2: puts back the owned fields and their parents.
     fn restore(self, merged: &Value, pruned: &Value, owned: &FieldSet) -> Value {
         let kept = self.paths(pruned).union(self.named(owned));
-        without(self.schema, self.spec, merged, &self.paths(merged).difference(&kept)).unwrap_or_default()
+        without(self.schema, self.spec, merged, &self.paths(merged).difference(&kept))
     }
 
     /// Step 3: puts back the fields that the manager never applied.
-    fn finish(self, merged: Value, pruned: &Value, last: &FieldSet) -> Value {
-        let gone = self.paths(&merged).difference(&self.paths(pruned)).intersection(&self.named(last));
-        without(self.schema, self.spec, &merged, &gone).unwrap_or(merged)
+    fn finish(self, merged: &Value, pruned: &Value, last: &FieldSet) -> Value {
+        let gone = self.paths(merged).difference(&self.paths(pruned)).intersection(&self.named(last));
+        without(self.schema, self.spec, merged, &gone)
     }
 }

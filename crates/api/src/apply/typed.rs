@@ -203,34 +203,29 @@ pub(super) fn with_named_fields(schema: &Schema, spec: Spec<'_>, set: &FieldSet)
     )
 }
 
-/// A value without the paths of a set; `None` if nothing remains.
-pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &FieldSet) -> Option<Value> {
+/// A value without the paths of a set. An object or a list that loses its last part stays, empty, unless the set has its own path.
+pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &FieldSet) -> Value {
     let parts = spec.parts(schema, value);
     match (parts, value) {
-        (Parts::Fields(_) | Parts::Entries(_), Value::Object(map)) if !map.is_empty() => {
-            let mut out = serde_json::Map::new();
-            for (name, value) in map {
-                let kept = match gone.under(&PathElement::Field(name.clone())) {
-                    (true, _) => None,
-                    (false, Some(inner)) => without(schema, parts.child(name).spec, value, inner),
-                    (false, None) => Some(value.clone()),
-                };
-                out.extend(kept.map(|value| (name.clone(), value)));
-            }
-            Some(Value::Object(out)).filter(|out| out.as_object().is_some_and(|map| !map.is_empty()))
+        (Parts::Fields(_) | Parts::Entries(_), Value::Object(map)) => {
+            let kept = map.iter().filter_map(|(name, value)| match gone.under(&PathElement::Field(name.clone())) {
+                (true, _) => None,
+                (false, Some(inner)) => Some((name.clone(), without(schema, parts.child(name).spec, value, inner))),
+                (false, None) => Some((name.clone(), value.clone())),
+            });
+            Value::Object(kept.collect())
         }
-        (Parts::Members | Parts::Items(..), Value::Array(list)) if !list.is_empty() => {
-            let mut out = Vec::with_capacity(list.len());
-            for item in list {
+        (Parts::Members | Parts::Items(..), Value::Array(list)) => {
+            let kept = list.iter().filter_map(|item| {
                 let found = parts.element(schema, item).map_or((false, None), |element| gone.under(&element));
-                out.extend(match (found, parts) {
+                match (found, parts) {
                     ((true, _), _) => None,
-                    ((false, Some(inner)), Parts::Items(_, spec)) => without(schema, spec, item, inner),
+                    ((false, Some(inner)), Parts::Items(_, spec)) => Some(without(schema, spec, item, inner)),
                     _ => Some(item.clone()),
-                });
-            }
-            Some(Value::Array(out)).filter(|out| out.as_array().is_some_and(|list| !list.is_empty()))
+                }
+            });
+            Value::Array(kept.collect())
         }
-        _ => Some(value.clone()),
+        _ => value.clone(),
     }
 }

@@ -91,6 +91,19 @@ impl Server {
 }
 
 #[test]
+fn an_applied_empty_object_meets_its_requirement_and_gets_its_defaults() {
+    let automated = "{type: object, properties: {heal: {type: boolean}, prune: {type: boolean, default: false}}}";
+    let mut server =
+        Server::defining(&[version(&format!("required: [automated], properties: {{automated: {automated}}}"))]);
+    let [_, second] = ["{automated: {heal: true}}", "{automated: {}}"].map(|spec| {
+        let apply =
+            request(Method::Patch, &format!("{FOO}?fieldManager=m")).content_type("application/apply-patch+yaml");
+        server.response(apply.json(foo("a", spec))).value()
+    });
+    assert_eq!(second["spec"], json!({"automated": {"prune": false}}), "{second}");
+}
+
+#[test]
 fn discovery_and_scale_answer_as_a_real_server_did() {
     let mut scaled = version("properties: {size: {type: integer}}");
     scaled["subresources"]["scale"] =

@@ -88,6 +88,47 @@ fn what_is_given_up_is_removed_with_what_held_it() {
 }
 
 #[test]
+fn an_object_of_one_manager_is_its_last_configuration_after_any_earlier_one() {
+    let kind = Kind::custom();
+    let configs = [
+        json!({}),
+        json!({"spec": {}}),
+        json!({"spec": null}),
+        json!({"spec": {"a": {}}}),
+        json!({"spec": {"a": null}}),
+        json!({"spec": {"a": {"b": {}}, "keep": 1}}),
+        json!({"spec": {"a": {"b": {"c": true}}}}),
+        json!({"set": ["a"], "items": [{"id": "a"}]}),
+    ]
+    .map(|mut config| {
+        (config["apiVersion"], config["kind"]) = (json!("ex.io/v1"), json!("Foo"));
+        config["metadata"] = json!({"name": "a"});
+        config
+    });
+    for (first, second) in configs.iter().flat_map(|first| configs.iter().map(move |second| (first, second))) {
+        let live = kind.apply(None, first, "m").unwrap();
+        assert_eq!(without_record(&kind.apply(Some(&live), second, "m").unwrap()), *second, "after {first}");
+    }
+    let mut emptied = configs[7].clone();
+    (emptied["set"], emptied["items"]) = (json!([]), json!([]));
+    let live = kind.apply(None, &configs[7], "m").unwrap();
+    assert_eq!(without_record(&kind.apply(Some(&live), &emptied, "m").unwrap()), emptied);
+}
+
+#[test]
+fn an_empty_struct_stays_while_any_manager_applies_it() {
+    let kind = Kind::pod();
+    let pod = |spec: Value| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec});
+    let mut live = kind.apply(None, &pod(json!({"securityContext": {"runAsUser": 1}})), "m1").unwrap();
+    live["spec"]["dnsPolicy"] = json!("ClusterFirst");
+    let (empty, expected) =
+        (pod(json!({"securityContext": {}})), json!({"securityContext": {}, "dnsPolicy": "ClusterFirst"}));
+    assert_eq!(kind.apply(Some(&live), &empty, "m1").unwrap()["spec"], expected);
+    let shared = kind.apply(Some(&live), &empty, "m2").unwrap();
+    assert_eq!(kind.apply(Some(&shared), &pod(json!({})), "m1").unwrap()["spec"], expected);
+}
+
+#[test]
 fn what_nobody_applied_stays_where_something_holds_it() {
     let kind = Kind::deployment();
     let mut live = kind.apply(None, &deployment_config(1, "nginx:1"), "m1").unwrap();
@@ -157,7 +198,7 @@ fn a_null_takes_a_value_away_and_says_nothing_of_what_merges() {
     // The decoder behind it leaves the field out, and the defaults give it a value again.
     assert_eq!(applied["spec"].get("replicas"), Some(&Value::Null), "the merged value has the null itself");
     assert!(record(&applied)[0].contains(r#""f:replicas":{}"#), "a null is owned as a value is");
-    assert_eq!(applied["metadata"].get("labels"), None, "the label itself was given up");
+    assert_eq!(applied["metadata"].get("labels"), Some(&Value::Null), "the label itself was given up");
     let kept = kind.force(Some(&live), &config, "m2").unwrap();
     assert_eq!(kept["metadata"]["labels"], json!({"a": "b"}), "it was never this one's to give up");
 }
