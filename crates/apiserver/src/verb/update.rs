@@ -30,11 +30,6 @@ pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
         }
         return Err(Status::not_found(&context.resource.published(), &key.name));
     };
-    if !create::states_version(&value) && !context.strategy.unconditional_update {
-        let cause = invalid_cause("metadata.resourceVersion", &0.into(), "must be specified for an update");
-        let resource = context.resource.published();
-        return Err(Status::invalid(&resource.group, &resource.resource, &key.name, vec![cause]));
-    }
     propose(context, value, old, &options, managed_fields::Change::Update, Shape::Object)
 }
 
@@ -140,17 +135,24 @@ pub(crate) fn propose_from(
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })))
 }
 
-/// Checks the stated revision and uid, and restores the fields that a client cannot change.
+/// Checks the stated revision and uid, and restores the fields that a client cannot change. Every verb's update passes here.
+///
+/// A patch or an apply inherits the stored revision, unless it removes the revision or sets it to `0`.
 fn take_over(context: &Context<'_>, value: &mut Value, before: &Value, old: &Arc<Object>) -> Result<(), Status> {
     let key = old.key();
     let have = old.metadata().uid.as_ref().map(|uid| uid.as_str().to_owned()).unwrap_or_default();
+    let states_version = create::states_version(value);
     let metadata = metadata_of(value);
     let text = |name: &str| metadata.get(name).and_then(Value::as_str).unwrap_or_default();
     if !text("uid").is_empty() && text("uid") != have {
         return Err(error::uid_mismatch(key, text("uid"), &have));
     }
-    let version = text("resourceVersion");
-    if !version.is_empty() && version != "0" && version != old.revision().to_string() {
+    if !states_version && !context.strategy.unconditional_update {
+        let cause = invalid_cause("metadata.resourceVersion", &0.into(), "must be specified for an update");
+        let resource = context.resource.published();
+        return Err(Status::invalid(&resource.group, &resource.resource, &key.name, vec![cause]));
+    }
+    if states_version && text("resourceVersion") != old.revision().to_string() {
         return Err(Status::modified(&context.resource.published(), &key.name));
     }
     metadata.remove("selfLink");

@@ -50,6 +50,32 @@ fn version_zero_states_no_version() {
 }
 
 #[test]
+fn no_patch_without_a_version_takes_a_held_lease() {
+    let mut server = Server::new();
+    let (path, held) = (format!("{LEASES}/l"), json!({"holderIdentity": "a"}));
+    server.ok(Method::Post, LEASES, json!({"metadata": {"name": "l"}, "spec": held}));
+    for version in [json!("0"), json!(""), Value::Null] {
+        let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+            "metadata": {"name": "l", "resourceVersion": version}, "spec": {"holderIdentity": "b"}});
+        let operations = json!([{"op": "replace", "path": "/metadata/resourceVersion", "value": version},
+            {"op": "replace", "path": "/spec/holderIdentity", "value": "b"}]);
+        for (kind, query, body) in [
+            ("apply-patch+yaml", "?fieldManager=b&force=true", &lease),
+            ("merge-patch+json", "", &lease),
+            ("strategic-merge-patch+json", "", &lease),
+            ("json-patch+json", "", &operations),
+        ] {
+            let patch = request(Method::Patch, &format!("{path}{query}")).content_type(&format!("application/{kind}"));
+            let response = server.response(patch.json(body.clone()));
+            let field = response.value()["details"]["causes"][0]["field"].take();
+            assert_eq!((response.status, field), (422, json!("metadata.resourceVersion")), "{kind} with {version}");
+        }
+    }
+    assert_eq!(server.get(&path)["spec"], held);
+    assert_eq!(server.merge(&path, json!({"spec": {"holderIdentity": "b"}})).status, 200);
+}
+
+#[test]
 fn a_dry_run_shows_the_address_that_a_service_would_get() {
     let mut server = Server::new();
     let service = json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
