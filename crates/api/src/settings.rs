@@ -32,7 +32,8 @@ pub struct ClusterSettings {
     /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to 2,592,000 (30 days). The default is
     /// a day, because laptops sleep. It stays a member, and votes again when it is needed.
     pub voter_silence_seconds: u64,
-    /// Whether Services may name no new `externalIPs` (the admission plugin `DenyServiceExternalIPs` of kube-apiserver; they may).
+    /// Whether the server refuses new `externalIPs` to every user (the admission plugin `DenyServiceExternalIPs` of kube-apiserver).
+    /// Otherwise they need the verb `create` on `services/externalips` in the whole cluster.
     #[serde(rename = "denyServiceExternalIPs")]
     pub deny_service_external_ips: bool,
 }

@@ -79,7 +79,10 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         ("", "podtemplates") => check_pod("template.spec", check),
         ("batch", "cronjobs") => check_pod("spec.jobTemplate.spec.template.spec", check),
         ("apps" | "batch", _) | ("", "replicationcontrollers") => check_pod("spec.template.spec", check),
-        ("", "services") => check(&["spec"], SERVICE),
+        ("", "services") => {
+            check(&["spec"], SERVICE);
+            check(&["status"], &[("loadBalancer.ingress", 5_000)]);
+        }
         ("", "limitranges") => check(&["spec"], LIMIT_RANGE),
         ("", "resourcequotas") => {
             check(&["spec"], QUOTA);

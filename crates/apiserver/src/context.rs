@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use coracle_api::schema::Schema;
+use coracle_api::settings::{ClusterSettings, SettingsObject};
 use coracle_api::{Object, ObjectKey, Registry, Request, Resource, Response, Revision, Status};
 use coracle_base::{Now, Rng};
 use coracle_store::{Transaction, View};
 use serde_json::Value;
 
 use crate::answer::{ListMeta, Presenter};
+use crate::authorize::{Access, Attributes, ResourceAttributes};
 use crate::callout::{Asked, Callout};
 use crate::custom::Custom;
 use crate::machine::TunnelSpec;
@@ -113,10 +115,27 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Whether the user has one of these verbs on a subresource of the request's object by a role for the whole cluster.
+    ///
+    /// A RoleBinding does not count: it can grant every verb in its namespace, and on the Namespace itself.
+    pub(crate) fn may_cluster_wide(&self, verbs: &[&str], subresource: &str) -> bool {
+        let (of, name) = (&self.resource.group_resource, self.path.name.as_str());
+        let asked =
+            ResourceAttributes { group: &of.group, resource: &of.resource, subresource, name, ..Default::default() };
+        let access = Access::of(self.options, self.view);
+        let mut questions = verbs.iter().map(|verb| Attributes::Resource(ResourceAttributes { verb, ..asked }));
+        questions.any(|question| access.decide(&self.request.user, &question).allowed)
+    }
+
     /// Whether the resource is this one of the core group.
     pub(crate) fn is_core(&self, plural: &str) -> bool {
         self.resource.group_resource.group.is_empty() && self.resource.group_resource.resource == plural
     }
+}
+
+/// The cluster's settings in a view.
+pub(crate) fn settings(view: &View) -> ClusterSettings {
+    view.typed::<SettingsObject>(&ClusterSettings::key()).map_or_else(ClusterSettings::default, |object| object.spec)
 }
 
 /// How an object is shown in an answer.

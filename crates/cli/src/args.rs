@@ -137,7 +137,7 @@ pub(crate) struct Up {
     /// How long pods stay bound to a node that is gone, for the whole cluster: up to 1d; 300s unless it was set
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) pod_toleration: Option<u64>,
-    /// Refuse new `externalIPs` of Services, by which their writers can take the traffic of others, for the whole cluster
+    /// Refuse new `externalIPs` of Services to administrators, too, for the whole cluster
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Whole cluster")]
     pub(crate) deny_service_external_ips: Option<bool>,
     /// Nodes that only pretend: their pods are data
@@ -358,7 +358,7 @@ pub(crate) struct Settings {
     /// How long a voter may be silent before a member without a vote takes its place: 5s to 30d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) voter_silence: Option<u64>,
-    /// Whether Services may name no new `externalIPs`, by which their writers can take the traffic of others
+    /// Refuse new `externalIPs` of Services to administrators, too; other users always need a ClusterRole for them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) deny_service_external_ips: Option<bool>,
     #[command(flatten)]

@@ -143,8 +143,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Refuses new `externalIPs` of Services, like Kubernetes' admission plugin `DenyServiceExternalIPs`. Otherwise a writer of Services can
-    /// take the traffic of any address. The setting is persistent and applies to the whole cluster.
+    /// Refuses new `externalIPs` of Services to every user, like Kubernetes' admission plugin `DenyServiceExternalIPs`. Otherwise they need
+    /// the verb `create` on `services/externalips` in the whole cluster. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
         self.cluster_settings.insert("denyServiceExternalIPs".into(), deny.into());

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
-use coracle_api::{Body, Method, Request, Response, UserInfo};
+use coracle_api::settings::ClusterSettings;
+use coracle_api::{Attributes, Body, Method, Request, Response, UserInfo, canonical_json};
 use coracle_apiserver::{
     Callout, Heartbeats, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher, WebhookScript,
 };
 use coracle_base::{Instant, Now, Rng, Timestamp};
-use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View};
+use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View, Write};
 use serde_json::{Value, json};
 
 /// How a request ended.
@@ -200,6 +201,35 @@ impl Server {
     #[track_caller]
     pub(crate) fn merge(&mut self, path: &str, patch: Value) -> Response {
         self.response(request(Method::Patch, path).content_type("application/merge-patch+json").json(patch))
+    }
+
+    /// A user's request with a body. A PATCH is a merge patch.
+    #[track_caller]
+    pub(crate) fn send_as(&mut self, user: &UserInfo, method: Method, path: &str, body: Value) -> Response {
+        let content_type = if method == Method::Patch { "application/merge-patch+json" } else { "application/json" };
+        let request = request(method, path).content_type(content_type).json(body);
+        self.response(Request { user: user.clone(), ..request })
+    }
+
+    /// A user with these verbs on a resource of the core group: in one namespace, or in the whole cluster.
+    pub(crate) fn user(&mut self, name: &str, verbs: &[&str], resource: &str, namespace: Option<&str>) -> UserInfo {
+        let group = "rbac.authorization.k8s.io";
+        let metadata = json!({"name": format!("{name}-{}", self.applied)});
+        let role =
+            json!({"metadata": metadata, "rules": [{"verbs": verbs, "apiGroups": [""], "resources": [resource]}]});
+        self.ok(Method::Post, &format!("/apis/{group}/v1/clusterroles"), role);
+        let binding = json!({"metadata": metadata, "subjects": [{"kind": "User", "name": name}],
+            "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": metadata["name"]}});
+        let bindings = namespace.map_or("clusterrolebindings".into(), |name| format!("namespaces/{name}/rolebindings"));
+        self.ok(Method::Post, &format!("/apis/{group}/v1/{bindings}"), binding);
+        UserInfo { name: name.into(), ..UserInfo::default() }
+    }
+
+    /// Replaces the cluster's settings.
+    pub(crate) fn set(&mut self, settings: ClusterSettings) {
+        let body = canonical_json(&settings.body()).into();
+        let put = Write::Put { key: ClusterSettings::key(), body, attributes: Attributes::new() };
+        self.apply(Transaction { writes: vec![put], ..Transaction::default() }).unwrap();
     }
 
     /// A watch.

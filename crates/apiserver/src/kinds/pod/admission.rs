@@ -5,7 +5,6 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use coracle_api::settings::{ClusterSettings, SettingsObject};
 use coracle_api::{GroupResource, ObjectKey, Status, resources};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -188,8 +187,7 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
 
 /// How long pods stay on a node that fails, as the cluster's user has set it.
 fn toleration_seconds(view: &View) -> u64 {
-    let settings = view.typed::<SettingsObject>(&ClusterSettings::key());
-    settings.map_or_else(ClusterSettings::default, |object| object.spec).pod_toleration_seconds
+    crate::context::settings(view).pod_toleration_seconds
 }
 
 /// A pod tolerates a failing node for a while, unless it says otherwise: when it is created, and whenever it changes.
