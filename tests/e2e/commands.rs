@@ -352,6 +352,22 @@ fn teammates(cluster: &User) {
     );
     let again = cluster.coracle(&["user", "add", "jane"]).fails();
     assert_eq!(again, "error: jane.kubeconfig is there already; name another file with --output\n");
+
+    let said = cluster.coracle(&["user", "add", "joe", "--namespace", "joes"]).ok();
+    assert!(said.contains("the namespace joes, which enforces the Pod Security level baseline"), "{said}");
+    let run = r#"run p --image=i --dry-run=server --overrides={"spec":{"hostPID":true}}"#;
+    let refused = cluster.kubectl_fails(&format!("{run} --kubeconfig joe.kubeconfig"));
+    assert!(refused.contains("violates PodSecurity \"baseline:latest\""), "{refused}");
+    let lifted =
+        cluster.kubectl_fails("label namespace joes pod-security.kubernetes.io/enforce- --kubeconfig joe.kubeconfig");
+    assert!(lifted.contains("Forbidden"), "{lifted}");
+
+    let settings = cluster.coracle(&["settings", "--pod-security", "restricted"]).ok();
+    assert!(settings.contains("pod-security               restricted\n"), "{settings}");
+    assert!(cluster.kubectl_fails(run).contains("violates PodSecurity \"restricted:latest\""));
+    let said = cluster.coracle(&["user", "add", "ann", "--namespace", "anns"]).ok();
+    assert!(said.contains("level restricted"), "a stricter default stays: {said}");
+    cluster.coracle(&["settings", "--pod-security", "privileged"]).ok();
 }
 
 fn watching(cluster: &User) {

@@ -18,6 +18,39 @@ const HEARTBEATS_PER_GRACE: u32 = 4;
 /// The heartbeat interval, if the grace period allows it: kubelets renew their Lease as often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A level of Kubernetes' Pod Security Standards. A later level allows less.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PodSecurityLevel {
+    /// No restriction.
+    #[default]
+    Privileged,
+    /// No access to the node: no `hostPath`, host port, host namespace or privileged container.
+    Baseline,
+    /// As `Baseline`, and containers run without root and without capabilities.
+    Restricted,
+}
+
+impl PodSecurityLevel {
+    /// The level's name in labels and settings.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Privileged => "privileged",
+            Self::Baseline => "baseline",
+            Self::Restricted => "restricted",
+        }
+    }
+}
+
+impl std::str::FromStr for PodSecurityLevel {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut levels = [Self::Privileged, Self::Baseline, Self::Restricted].into_iter();
+        levels.find(|level| level.as_str() == text).ok_or("must be one of privileged, baseline, restricted")
+    }
+}
+
 /// A cluster's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -36,6 +69,9 @@ pub struct ClusterSettings {
     /// Otherwise they need the verb `create` on `services/externalips` in the whole cluster.
     #[serde(rename = "denyServiceExternalIPs")]
     pub deny_service_external_ips: bool,
+    /// The level that the server enforces in a namespace without the label `pod-security.kubernetes.io/enforce`, except in
+    /// `kube-system` (`defaults.enforce` of kube-apiserver's `PodSecurityConfiguration`; privileged).
+    pub pod_security: PodSecurityLevel,
 }
 
 impl Default for ClusterSettings {
@@ -45,6 +81,7 @@ impl Default for ClusterSettings {
             pod_toleration_seconds: 300,
             voter_silence_seconds: 86_400,
             deny_service_external_ips: false,
+            pod_security: PodSecurityLevel::Privileged,
         }
     }
 }

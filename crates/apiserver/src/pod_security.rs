@@ -1,7 +1,7 @@
 //! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace restrict its pods.
 //!
 //! Pods that violate the level `enforce` are refused. Violations of `audit` go into the audit log, and those of `warn` to the client,
-//! also for objects that have a pod template.
+//! also for objects that have a pod template. A setting of the cluster is the level to enforce in a namespace without that label.
 //!
 //! Source of rules and texts: `k8s.io/pod-security-admission` 0.36.
 
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use self::checks::Pod;
 use self::policy::{Bar, Level, Policy};
-use crate::context::Context;
+use crate::context::{Context, settings};
 use crate::error;
 
 /// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or after a second; here the request
@@ -35,10 +35,11 @@ const ERROR: &str = "pod-security.kubernetes.io/error";
 /// # Errors
 ///
 /// 403 for a pod that violates the level that its namespace enforces, 422 for a namespace whose labels name no level or version.
+/// 403 for a namespace whose level a user lowers without a role for the whole cluster.
 pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
     let subresource = context.path.subresource.as_str();
     if context.is_core("namespaces") {
-        return if subresource.is_empty() { admit_namespace(context, object, old) } else { Ok(()) };
+        return admit_namespace(context, object, old);
     }
     let Some(template) = context.strategy.pod_template.and_then(|at| object.pointer(at)) else { return Ok(()) };
     let is_pod = context.is_core("pods");
@@ -48,7 +49,8 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     }
     let namespace = context.view.object(&ObjectKey::new(resources::NAMESPACES, "", &context.path.namespace));
     let Some(namespace) = namespace else { return Ok(()) };
-    let (policy, wrong) = Policy::of(|label| namespace.metadata().labels.get(label).map(String::as_str));
+    let default = default_level(context, &context.path.namespace);
+    let (policy, wrong) = Policy::of(default, |label| namespace.metadata().labels.get(label).map(String::as_str));
     if wrong.is_empty() && policy.asks_nothing(is_pod) {
         if is_pod {
             context.annotations.push((ENFORCED.into(), NOTHING_ENFORCED.to_owned()));
@@ -86,6 +88,11 @@ pub(crate) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     Ok(())
 }
 
+/// The level to enforce in a namespace without the label. The cluster's add-ons in `kube-system` often need the node.
+fn default_level(context: &Context<'_>, namespace: &str) -> Level {
+    if namespace == "kube-system" { Level::Privileged } else { settings(context.view).pod_security }
+}
+
 /// Whether an update of a pod brings another image: of all that may change of a pod, only its images can matter.
 fn changes_images(new: &Value, old: &Value) -> bool {
     let containers = |spec: &Value, list: &str| spec[list].as_array().cloned().unwrap_or_default();
@@ -99,10 +106,27 @@ fn changes_images(new: &Value, old: &Value) -> bool {
 }
 
 fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
-    let of = |object: &Value| Policy::of(|label| object["metadata"]["labels"][label].as_str());
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    let default = default_level(context, name);
+    let of = |object: &Value| Policy::of(default, |label| object["metadata"]["labels"][label].as_str());
     let (policy, wrong) = of(object);
     let before = old.map(of);
+    // The subresources change labels, too.
+    if let Some((Policy { enforce, .. }, _)) = before
+        && enforce.level != Level::Privileged
+        && (policy.enforce.level < enforce.level || policy.enforce.version < enforce.version)
+        && !context.may_cluster_wide(&["update", "patch"], &context.path.subresource)
+    {
+        let (user, wanted) = (&context.request.user.name, policy.enforce);
+        let why = format!(
+            "User {user:?} cannot lower PodSecurity from \"{enforce}\" to \"{wanted}\": \
+             that needs a ClusterRoleBinding to a role that may update namespaces"
+        );
+        return Err(Status::forbidden(&context.resource.group_resource, name, why));
+    }
+    if !context.path.subresource.is_empty() {
+        return Ok(());
+    }
     // Labels that were already invalid may stay unchanged.
     if !wrong.is_empty() && before.as_ref().is_none_or(|(_, before)| *before != wrong) {
         return Err(error::invalid(context.resource, name, wrong));

@@ -140,6 +140,9 @@ pub(crate) struct Up {
     /// Refuse new `externalIPs` of Services to administrators, too, for the whole cluster
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Whole cluster")]
     pub(crate) deny_service_external_ips: Option<bool>,
+    /// The Pod Security level of namespaces without their own, for the whole cluster: privileged, baseline or restricted
+    #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
+    pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
     /// Nodes that only pretend: their pods are data
     #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Node")]
     pub(crate) fake_nodes: usize,
@@ -361,6 +364,9 @@ pub(crate) struct Settings {
     /// Refuse new `externalIPs` of Services to administrators, too; other users always need a ClusterRole for them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) deny_service_external_ips: Option<bool>,
+    /// The Pod Security level of namespaces without their own, except kube-system: privileged, baseline or restricted
+    #[arg(long, value_name = "LEVEL")]
+    pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
     #[command(flatten)]
     pub(crate) which: Which,
 }
@@ -489,6 +495,9 @@ pub(crate) struct UserAdd {
     /// The group that the user is in
     #[arg(short, long)]
     pub(crate) group: Option<String>,
+    /// Make the user the admin of this namespace, which is created if needed and gets the Pod Security level baseline
+    #[arg(short, long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
     /// For how many days
     #[arg(long, value_name = "N", default_value_t = 365)]
     pub(crate) days: u32,

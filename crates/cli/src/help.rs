@@ -40,6 +40,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("settings --node-grace 10s --pod-toleration 20s", "Replace a lost machine's pods sooner"),
     ("kubeconfig --server laptop", "Point kubectl at another member"),
     ("user add jane --group developers", "Write jane.kubeconfig"),
+    ("user add joe --namespace shop", "Give joe a namespace"),
     ("snapshot save monday.backup", "Back up the running cluster"),
 ];
 

@@ -325,8 +325,11 @@ fn is_here(server: &str) -> bool {
 }
 
 /// Writes a file of its own for another user: the cluster of an entry, and the user's own credentials.
-pub(crate) fn write_new(path: &Path, entry: &Entry, name: &str, user: &Value) -> Result<()> {
-    let config = alone(entry, name, user);
+pub(crate) fn write_new(path: &Path, entry: &Entry, name: &str, user: &Value, namespace: Option<&str>) -> Result<()> {
+    let mut config = alone(entry, name, user);
+    if let Some(namespace) = namespace {
+        config["contexts"][0]["context"]["namespace"] = namespace.into();
+    }
     save(path, &config.as_object().cloned().unwrap_or_default())
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::settings::PodSecurityLevel;
 use coracle_node::Capacity;
 use coracle_node::fake::Script;
 
@@ -148,6 +149,14 @@ impl ClusterBuilder {
     #[must_use]
     pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
         self.cluster_settings.insert("denyServiceExternalIPs".into(), deny.into());
+        self
+    }
+
+    /// The level of Pod Security in namespaces without the label `pod-security.kubernetes.io/enforce`, except `kube-system`. The default
+    /// is privileged, as in Kubernetes. The setting is persistent and applies to new pods in the whole cluster.
+    #[must_use]
+    pub fn pod_security(mut self, level: PodSecurityLevel) -> Self {
+        self.cluster_settings.insert("podSecurity".into(), level.as_str().into());
         self
     }
 

@@ -114,6 +114,9 @@ pub use coracle_disk::BackupKey;
 /// The feature level of this version.
 pub use coracle_engine::FEATURE_LEVEL;
 
+/// A level of Pod Security, for [`ClusterBuilder::pod_security`].
+pub use coracle_api::settings::PodSecurityLevel;
+
 /// How containers behave on fake nodes.
 pub use coracle_node::fake::Script;
 

@@ -3,16 +3,9 @@
 use std::fmt;
 
 use coracle_api::Cause;
+pub(super) use coracle_api::settings::PodSecurityLevel as Level;
 
 use crate::validation::field::{Causes, FieldPath};
-
-/// How much a pod may ask for; a later one allows less.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Level {
-    Privileged,
-    Baseline,
-    Restricted,
-}
 
 /// The rules as a version of Kubernetes has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,16 +36,13 @@ pub(super) struct Policy {
 
 impl fmt::Display for Bar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let level = LEVELS.iter().find(|(_, level)| *level == self.level).map_or("", |(name, _)| *name);
+        let level = self.level.as_str();
         match self.version {
             Version::Minor(minor) => write!(f, "{level}:v1.{minor}"),
             Version::Latest => write!(f, "{level}:latest"),
         }
     }
 }
-
-const LEVELS: [(&str, Level); 3] =
-    [("privileged", Level::Privileged), ("baseline", Level::Baseline), ("restricted", Level::Restricted)];
 
 impl Version {
     fn parse(text: &str) -> Option<Self> {
@@ -67,20 +57,19 @@ impl Version {
 
 impl Policy {
     /// Reads labels. An invalid label counts as the strictest level to enforce, and as none to audit or to warn about.
-    pub(super) fn of<'a>(label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<Cause>) {
+    ///
+    /// `default` is the level to enforce where the labels name none.
+    pub(super) fn of<'a>(default: Level, label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<Cause>) {
         let mut causes = Causes::new();
         let labels = FieldPath::new("metadata").child("labels");
         let mut level = |mode: &str, fallback: Level| {
             let name = format!("pod-security.kubernetes.io/{mode}");
             let text = label(&name)?;
-            let level = LEVELS.iter().find(|(name, _)| *name == text).map(|(_, level)| *level);
-            if level.is_none() {
-                causes.invalid(&labels.key(&name), text, "must be one of privileged, baseline, restricted");
-            }
-            Some((level.unwrap_or(fallback), level.is_some()))
+            let level = text.parse::<Level>().inspect_err(|why| causes.invalid(&labels.key(&name), text, why));
+            Some((level.unwrap_or(fallback), level.is_ok()))
         };
-        let levels =
-            [level("enforce", Level::Restricted), level("audit", Level::Privileged), level("warn", Level::Privileged)];
+        let enforce = level("enforce", Level::Restricted).or(Some((default, true)));
+        let levels = [enforce, level("audit", Level::Privileged), level("warn", Level::Privileged)];
         let mut version = |mode: &str| {
             let name = format!("pod-security.kubernetes.io/{mode}-version");
             let text = label(&name)?;
@@ -128,7 +117,7 @@ mod tests {
             let short = name.strip_prefix("pod-security.kubernetes.io/").unwrap();
             labels.iter().find(|(label, _)| *label == short).map(|(_, value)| *value)
         };
-        let (policy, causes) = Policy::of(find);
+        let (policy, causes) = Policy::of(Level::Privileged, find);
         (format!("{} {} {}", policy.enforce, policy.audit, policy.warn), texts(causes))
     }
 

@@ -1,5 +1,6 @@
 //! The effect of a namespace's labels `pod-security.kubernetes.io/*` on writes.
 
+use coracle_api::settings::{ClusterSettings, PodSecurityLevel};
 use coracle_api::{Method, Response};
 use serde_json::{Value, json};
 
@@ -115,4 +116,38 @@ fn a_stricter_level_names_the_pods_that_violate_it_and_lets_them_be() {
     let mut other = server.get(&path);
     other["spec"]["containers"][0]["image"] = "i:2".into();
     assert_eq!(server.fails(Method::Put, &path, other).0, 403);
+}
+
+#[test]
+fn the_clusters_level_applies_without_a_label_and_spares_kube_system() {
+    let mut server = server(&[("enforce", "privileged")]);
+    server.set(ClusterSettings { pod_security: PodSecurityLevel::Baseline, ..ClusterSettings::default() });
+    let mounting = pod("p", json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}));
+    let codes = ["default", "kube-system", "safe"]
+        .map(|name| server.send(Method::Post, &format!("/api/v1/namespaces/{name}/pods"), mounting.clone()).status);
+    assert_eq!(codes, [403, 201, 201]);
+    let unlabelled = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": null}}});
+    let warned = warnings(&server.merge("/api/v1/namespaces/safe", unlabelled));
+    assert_eq!(warned.last().map(String::as_str), Some("p: hostPath volumes"));
+}
+
+#[test]
+fn every_right_in_a_namespace_does_not_lower_its_level() {
+    let mut server = server(&[("enforce", "baseline")]);
+    let ann = server.user("ann", &["*"], "*", Some("safe"));
+    let label = |name: &str, value: Value| json!({"metadata": {"labels": {format!("pod-security.kubernetes.io/{name}"): value}}});
+    let path = "/api/v1/namespaces/safe";
+    for patch in
+        [label("enforce", json!("privileged")), label("enforce", Value::Null), label("enforce-version", json!("v1.0"))]
+    {
+        for path in [path, &format!("{path}/status")] {
+            assert_eq!(server.send_as(&ann, Method::Patch, path, patch.clone()).status, 403, "{path} {patch}");
+        }
+    }
+    let finalized =
+        server.send_as(&ann, Method::Put, &format!("{path}/finalize"), json!({"metadata": {"name": "safe"}}));
+    assert_eq!(finalized.status, 403);
+    assert_eq!(server.send_as(&ann, Method::Patch, path, label("enforce", json!("restricted"))).status, 200);
+    server.user("ann", &["patch"], "namespaces", None);
+    assert_eq!(server.send_as(&ann, Method::Patch, path, label("enforce", Value::Null)).status, 200);
 }

@@ -45,6 +45,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         node_grace: None,
         pod_toleration: None,
         deny_service_external_ips: None,
+        pod_security: None,
         docker: join.docker,
         registries: join.registries,
         network: join.network,

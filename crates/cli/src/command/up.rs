@@ -167,6 +167,9 @@ async fn start(
     if let Some(deny) = up.deny_service_external_ips {
         builder = builder.deny_service_external_ips(deny);
     }
+    if let Some(level) = up.pod_security {
+        builder = builder.pod_security(level);
+    }
     if up.lan {
         builder = builder.lan();
     }

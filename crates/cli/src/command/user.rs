@@ -1,15 +1,19 @@
-//! `coracle user add`: a kubeconfig for a teammate, with a certificate in that user's name.
+//! `coracle user add`: a kubeconfig for a teammate, with a certificate in that user's name, and optionally a namespace.
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
+use coracle::PodSecurityLevel;
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{UserAdd, UserCommand};
-use crate::connection::{self, Connection};
+use crate::connection::{self, Connection, encode};
 use crate::kubeconfig;
-use crate::terminal::say;
+use crate::terminal::{note, say};
+
+/// The label with a namespace's level of Pod Security.
+const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 pub(crate) async fn run(command: UserCommand) -> Result<()> {
     match command {
@@ -22,6 +26,9 @@ async fn add(add: UserAdd) -> Result<()> {
     if file.exists() {
         bail!("{} is there already; name another file with --output", file.display());
     }
+    if add.namespace.is_some() && add.name.contains(['/', '%']) {
+        bail!("the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'");
+    }
     let entry = connection::entry(&add.which).await?;
     let connection = Connection::to(&entry)?;
     let request = coracle::CertificateRequest::generate()?;
@@ -32,12 +39,55 @@ async fn add(add: UserAdd) -> Result<()> {
         "client-certificate-data": kubeconfig::base64(certificate.as_bytes()),
         "client-key-data": kubeconfig::base64(request.key.as_bytes()),
     });
-    kubeconfig::write_new(&file, &entry, &add.name, &user)?;
+    if let Some(namespace) = &add.namespace {
+        give(&connection, &add.name, namespace).await?;
+    }
+    kubeconfig::write_new(&file, &entry, &add.name, &user, add.namespace.as_deref())?;
     say(&format!("{} lets {} use the cluster until {}.", file.display(), add.name, text(&answer["expires"])));
-    if add.group.as_deref() != Some("system:masters") {
+    if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
         say("What that user may do is said by roles: kubectl create clusterrolebinding, kubectl create rolebinding.");
+        say(
+            "A user that may create pods can reach the nodes' files. `--namespace NAME` gives a namespace that forbids that.",
+        );
     }
     Ok(())
+}
+
+/// Makes a user the admin of a namespace. The level comes before the role, so the user never has an unrestricted namespace.
+async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()> {
+    if ["kube-system", "kube-public", "kube-node-lease"].contains(&namespace) {
+        bail!("the namespace {namespace} belongs to the cluster itself; name another one");
+    }
+    let path = format!("/api/v1/namespaces/{}", encode(namespace));
+    let (code, body) = connection.send(Method::GET, &path, None, Vec::new()).await?;
+    let found = if code == 404 { Value::Null } else { connection::answer(code, &body)? };
+    let before = match found["metadata"]["labels"][ENFORCE].as_str() {
+        // The server enforces the strictest level for an invalid label.
+        Some(label) => label.parse().unwrap_or(PodSecurityLevel::Restricted),
+        None => text(&connection.get(super::settings::PATH).await?["podSecurity"]).parse().unwrap_or_default(),
+    };
+    let level = before.max(PodSecurityLevel::Baseline).as_str();
+    let metadata = json!({"name": namespace, "labels": {ENFORCE: level}});
+    apply(connection, &path, &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})).await?;
+
+    let (group, name) = ("rbac.authorization.k8s.io", format!("coracle:admin:{user}"));
+    let binding = json!({
+        "apiVersion": format!("{group}/v1"), "kind": "RoleBinding", "metadata": {"name": name},
+        "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "admin"},
+        "subjects": [{"apiGroup": group, "kind": "User", "name": user}],
+    });
+    let bindings = format!("/apis/{group}/v1/namespaces/{}/rolebindings", encode(namespace));
+    apply(connection, &format!("{bindings}/{}", encode(&name)), &binding).await?;
+    say(&format!("{user} is the admin of the namespace {namespace}, which enforces the Pod Security level {level}."));
+    if !found.is_null() && before == PodSecurityLevel::Privileged {
+        note(&format!("existing pods of {namespace} keep their privileges, and {user} can run commands in them"));
+    }
+    Ok(())
+}
+
+async fn apply(connection: &Connection, path: &str, object: &Value) -> Result<()> {
+    let path = format!("{path}?fieldManager=coracle-user&force=true");
+    connection.json(Method::PATCH, &path, "application/apply-patch+yaml", object).await.map(drop)
 }
 
 fn text(value: &Value) -> &str {
