@@ -367,7 +367,11 @@ fn teammates(cluster: &User) {
     assert!(cluster.kubectl_fails(run).contains("violates PodSecurity \"restricted:latest\""));
     let said = cluster.coracle(&["user", "add", "ann", "--namespace", "anns"]).ok();
     assert!(said.contains("level restricted"), "a stricter default stays: {said}");
-    cluster.coracle(&["settings", "--pod-security", "privileged"]).ok();
+
+    let settings = cluster.coracle(&["settings", "--pod-security", "privileged", "--store-quota", "64Mi"]).ok();
+    assert!(settings.ends_with("store-quota                64.00 MiB\n"), "{settings}");
+    let status = cluster.coracle(&["status"]).ok();
+    assert!(status.contains(" of 64.00 MiB used\n"), "{status}");
 }
 
 fn watching(cluster: &User) {

@@ -11,8 +11,12 @@ use crate::{GroupResource, ObjectKey};
 
 /// The resource.
 pub const SETTINGS: GroupResource = GroupResource::builtin("coracle.dev", "settings");
-/// Its only object.
-const NAME: &str = "cluster";
+/// The resource of the record that the members keep about themselves.
+pub const CLUSTERS: GroupResource = GroupResource::builtin("coracle.dev", "clusters");
+/// The only object of each of the two.
+pub const NAME: &str = "cluster";
+/// The smallest quota of the store. It leaves room beside the objects of a new cluster.
+const STORE_QUOTA_MIN: u64 = 4 << 20;
 /// The number of a node's heartbeats within its grace period.
 const HEARTBEATS_PER_GRACE: u32 = 4;
 /// The heartbeat interval, if the grace period allows it: kubelets renew their Lease as often.
@@ -72,6 +76,9 @@ pub struct ClusterSettings {
     /// The level that the server enforces in a namespace without the label `pod-security.kubernetes.io/enforce`, except in
     /// `kube-system` (`defaults.enforce` of kube-apiserver's `PodSecurityConfiguration`; privileged).
     pub pod_security: PodSecurityLevel,
+    /// The size of all stored objects from which the server refuses new ones, in bytes: at least 4 MiB (`--quota-backend-bytes` of
+    /// etcd). The default, 0, follows the memory of the smallest member.
+    pub store_quota_bytes: u64,
 }
 
 impl Default for ClusterSettings {
@@ -82,6 +89,7 @@ impl Default for ClusterSettings {
             voter_silence_seconds: 86_400,
             deny_service_external_ips: false,
             pod_security: PodSecurityLevel::Privileged,
+            store_quota_bytes: 0,
         }
     }
 }
@@ -130,6 +138,9 @@ impl ClusterSettings {
         if !(5..=2_592_000).contains(&self.voter_silence_seconds) {
             return Err("a voter is replaced after 5 seconds to 30 days of silence".into());
         }
+        if (1..STORE_QUOTA_MIN).contains(&self.store_quota_bytes) {
+            return Err(format!("the store's quota is at least {} MiB", STORE_QUOTA_MIN >> 20));
+        }
         Ok(())
     }
 }
@@ -150,6 +161,7 @@ mod tests {
             ClusterSettings { node_grace_seconds: 1, ..ClusterSettings::default() },
             ClusterSettings { pod_toleration_seconds: 86_401, ..ClusterSettings::default() },
             ClusterSettings { voter_silence_seconds: 4, ..ClusterSettings::default() },
+            ClusterSettings { store_quota_bytes: 1 << 20, ..ClusterSettings::default() },
         ] {
             wrong.check().unwrap_err();
         }

@@ -3,8 +3,7 @@
 //! Controllers and the scheduler share a thread with consensus, and every member keeps every object in memory. So one costly object
 //! stops the cluster, where in Kubernetes it slows one component.
 
-use coracle_api::resources::{NODES, PODS};
-use coracle_api::{Status, canonical_json};
+use coracle_api::Status;
 use serde_json::Value;
 
 use crate::context::Context;
@@ -49,13 +48,11 @@ const LIMIT_RANGE: Bounds =
 const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
 /// The bytes of all CEL expressions of one claim. Validation compiles each of them.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
-/// The pods of a namespace get their bound in bytes once more for this many nodes. A namespace's admin cannot add nodes.
-const NODES_PER_SHARE: usize = 256;
 
 /// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
 pub(crate) const RESERVED_PREFIX: &str = "$serde_json::private::";
 
-/// Refuses an object with too many entries in a list (422), or in a namespace that is full (403).
+/// Refuses an object with too many entries in a list (422).
 ///
 /// It runs before validation, parts of which are quadratic. An update may keep the entries that `old` has.
 pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
@@ -81,7 +78,7 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         ("apps" | "batch", _) | ("", "replicationcontrollers") => check_pod("spec.template.spec", check),
         ("", "services") => {
             check(&["spec"], SERVICE);
-            check(&["status"], &[("loadBalancer.ingress", 5_000)]);
+            check(&["status"], &[("loadBalancer.ingress", 1_000)]);
         }
         ("", "limitranges") => check(&["spec"], LIMIT_RANGE),
         ("", "resourcequotas") => {
@@ -99,28 +96,7 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, name, causes.into_vec()));
     }
-    let (used, limit) = namespace_bytes(context);
-    let grows = |old| !objects_may_grow(context) && canonical_json(object).len() > canonical_json(old).len();
-    if context.resource.namespaced && used >= limit && old.is_none_or(grows) {
-        let why = format!("exceeded quota: the {resource} of a namespace are limited to {limit} bytes");
-        return Err(Status::forbidden(resource, name, why));
-    }
     Ok(())
-}
-
-/// Existing objects get more room than new ones, so that their statuses go on in a full namespace.
-pub(crate) fn objects_may_grow(context: &Context<'_>) -> bool {
-    let (used, limit) = namespace_bytes(context);
-    used / 2 < limit
-}
-
-/// The bytes that the request's resource takes in its namespace, and their limit.
-fn namespace_bytes(context: &Context<'_>) -> (usize, usize) {
-    let resource = &context.resource.group_resource;
-    let shares = if *resource == PODS { 1 + context.view.count(&NODES, None) / NODES_PER_SHARE } else { 1 };
-    let limit = context.options.max_namespace_bytes.saturating_mul(shares);
-    let used = context.view.bytes(resource, &context.path.namespace);
-    (used, limit)
 }
 
 /// The value at a path that leads through no list.

@@ -38,6 +38,7 @@ mod review;
 mod route;
 pub mod rules;
 pub mod service_account;
+pub mod store_quota;
 pub mod strategy;
 mod subresource;
 pub mod validation;

@@ -23,8 +23,10 @@ pub struct ServerOptions {
     pub node_ports: (u16, u16),
     /// The largest request body in bytes.
     pub max_body: usize,
-    /// The bytes of one resource in one namespace from which the server refuses new objects. From twice as many it refuses growth.
+    /// The size of all objects of a namespace from which the server refuses new ones. A small store lowers it ([`crate::store_quota`]).
     pub max_namespace_bytes: usize,
+    /// The bytes of memory that this member has, if the driver measures them. Members may differ in it.
+    pub memory: Option<u64>,
     /// The cluster CA's certificate, PEM: the content of `kube-root-ca.crt`.
     pub ca_certificate: String,
     /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a CertificateSigningRequest.
@@ -63,6 +65,7 @@ impl Default for ServerOptions {
             node_ports: (30_000, 32_767),
             max_body: 3 << 20,
             max_namespace_bytes: 256 << 20,
+            memory: None,
             ca_certificate: String::new(),
             x509: None,
             front_proxy_ca_certificate: String::new(),

@@ -16,8 +16,8 @@ use crate::request::{Verb, method_word};
 use crate::rules::Rules;
 use crate::webhook::Calls;
 use crate::{
-    Heartbeats, ServerOptions, aggregator, discovery, health, kinds, metrics, openapi, openid, review, subresource,
-    verb,
+    Heartbeats, ServerOptions, aggregator, discovery, health, kinds, metrics, openapi, openid, review, store_quota,
+    subresource, verb,
 };
 
 /// The inputs of one run of a request.
@@ -181,6 +181,9 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     } else {
         subresource::run(&mut context, verb)?
     };
+    if let Step::Propose(proposal) = &step {
+        store_quota::admit(&context, &proposal.key, &proposal.transaction)?;
+    }
     if let (Some(custom), Step::Propose(proposal)) = (&routed.custom, &mut step) {
         custom.store(run.calls, run.view, proposal)?;
     }

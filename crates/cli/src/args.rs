@@ -143,6 +143,9 @@ pub(crate) struct Up {
     /// The Pod Security level of namespaces without their own, for the whole cluster: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
+    /// The size of all stored objects, for the whole cluster, such as 2Gi; `auto` is an eighth of the smallest member's memory
+    #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
+    pub(crate) store_quota: Option<u64>,
     /// Nodes that only pretend: their pods are data
     #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Node")]
     pub(crate) fake_nodes: usize,
@@ -350,6 +353,15 @@ fn seconds(text: &str) -> Result<u64, String> {
     seconds.ok_or_else(|| "a time is a number and s, m, h or d, as in 24h".into())
 }
 
+/// The store's quota in bytes, or 0 for `auto`.
+fn quota(text: &str) -> Result<u64, String> {
+    if text == "auto" {
+        return Ok(0);
+    }
+    let bytes = text.parse::<coracle::api::Quantity>().ok().and_then(|size| u64::try_from(size.units()).ok());
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| "a size is `auto` or a quantity, as in 512Mi".into())
+}
+
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Settings {
     /// How long a node may be silent before it counts as gone: 2s to 1h
@@ -367,6 +379,9 @@ pub(crate) struct Settings {
     /// The Pod Security level of namespaces without their own, except kube-system: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
+    /// The size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
+    #[arg(long, value_name = "SIZE", value_parser = quota)]
+    pub(crate) store_quota: Option<u64>,
     #[command(flatten)]
     pub(crate) which: Which,
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use coracle_apiserver::store_quota;
 use coracle_base::Timestamp;
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
@@ -105,11 +106,14 @@ impl Process {
         let certificates =
             ends.into_iter().filter_map(|(name, end)| Some(Certificate { name: name.into(), expires: end?.rfc3339() }));
         let data_dir = data_dir.as_ref().map(|directory| directory.display().to_string());
+        let view = self.view();
         Machine {
             started: started.rfc3339(),
             data_dir,
             disk_free_bytes,
             disk_bytes,
+            store_bytes: view.size(None) as u64,
+            store_quota_bytes: Some(store_quota::of(&self.options, &view)),
             certificates: certificates.collect(),
         }
     }

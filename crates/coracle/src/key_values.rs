@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_api::{Status, Uid};
+use coracle_apiserver::ServerOptions;
 use coracle_engine::{Bucket, Prepared, Rows};
 use coracle_node::runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use coracle_store::{Refused, Transaction, View};
@@ -106,12 +107,13 @@ impl Account {
     /// Prepares a call and reserves its growth, so that two concurrent writes cannot both take the last room.
     fn prepare(
         &self,
+        options: &ServerOptions,
         bucket: &Bucket,
         view: &View,
         call: &KeyValueCall,
     ) -> Result<(Prepared, Reserved<'_>), KeyValueError> {
         let mut state = self.lock();
-        let prepared = bucket.prepare(view, call, state.reserved)?;
+        let prepared = bucket.prepare(options, view, call, state.reserved)?;
         let growth = match &prepared {
             Prepared::Write { growth, .. } => *growth,
             Prepared::Answer(_) => Rows::default(),
@@ -166,7 +168,7 @@ async fn read(
 ) -> Result<KeyValueAnswer, KeyValueError> {
     process.read().await.map_err(unanswered)?;
     let view = process.view();
-    match Bucket::of_pod(&view, pod, bucket)?.prepare(&view, call, Rows::default())? {
+    match Bucket::of_pod(&view, pod, bucket)?.prepare(&process.options, &view, call, Rows::default())? {
         Prepared::Answer(answer) => Ok(answer),
         Prepared::Write { .. } => Err(KeyValueError::Other("a read came to a write".into())),
     }
@@ -184,7 +186,7 @@ async fn write(
     for tries in 0..TRIES {
         let view = process.view();
         let bucket = Bucket::of_pod(&view, pod, bucket);
-        let prepared = bucket.and_then(|bucket| account.prepare(&bucket, &view, call));
+        let prepared = bucket.and_then(|bucket| account.prepare(&process.options, &bucket, &view, call));
         let (transaction, answer, _reserved) = match prepared {
             Ok((Prepared::Write { transaction, answer, .. }, reserved)) => (transaction, answer, reserved),
             Ok((Prepared::Answer(answer), _)) => return Ok(answer),

@@ -192,6 +192,7 @@ impl Site {
             token_keys: self.identity.token_key.public_set().to_string(),
             advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
             openapi: Arc::new(self.settings.descriptions.map_or_else(OpenApi::default, OpenApi::described_by)),
+            memory: self.settings.member_memory(),
             ..self.settings.server_defaults()
         }
     }

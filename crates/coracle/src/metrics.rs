@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use coracle_apiserver::{ServerOptions, store_quota};
 use coracle_node::Heartbeat;
 use coracle_store::View;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -38,6 +39,8 @@ pub(crate) struct Metrics {
     log: Gauge,
     window: Gauge,
     objects: Gauge,
+    size: Gauge,
+    quota: Gauge,
     cache: Gauge,
     tasks: Gauge,
     memory: Family<NodeLabels, Gauge>,
@@ -64,6 +67,8 @@ impl Default for Metrics {
         let log = gauge("coracle_raft_log_bytes", "Payloads of the log's entries in memory");
         let window = gauge("coracle_store_window_bytes", "Estimated size of the watch window");
         let objects = gauge("coracle_store_object_bytes", "Bodies of the stored objects");
+        let size = gauge("coracle_store_size_bytes", "Estimated size of the stored objects, as the quota counts it");
+        let quota = gauge("coracle_store_quota_bytes", "The size from which the store refuses new objects");
         let cache = gauge("coracle_store_cache_bytes", "Estimated size of the cache of typed values");
         let tasks = gauge("coracle_tasks", "Live tasks on the threads that serve requests");
         Self {
@@ -74,6 +79,8 @@ impl Default for Metrics {
             log,
             window,
             objects,
+            size,
+            quota,
             cache,
             tasks,
             memory,
@@ -104,10 +111,12 @@ impl Metrics {
     }
 
     /// The text that Prometheus reads.
-    pub(crate) fn text(&self, view: &View) -> String {
+    pub(crate) fn text(&self, options: &ServerOptions, view: &View) -> String {
         self.revision.set(i64::try_from(view.revision().0).unwrap_or(i64::MAX));
         self.window.set(view.window_bytes() as i64);
         self.objects.set(view.total_bytes() as i64);
+        self.size.set(view.size(None) as i64);
+        self.quota.set(i64::try_from(store_quota::of(options, view)).unwrap_or(i64::MAX));
         self.cache.set(view.cache_bytes() as i64);
         self.tasks.set(Handle::try_current().map_or(0, |handle| handle.metrics().num_alive_tasks() as i64));
         let mut text = String::new();
@@ -129,7 +138,7 @@ mod tests {
         for verb in ["ONE", "TWO"] {
             metrics.request(verb, 405, Duration::ZERO);
         }
-        let text = metrics.text(&Store::new(StoreOptions::default()).view());
+        let text = metrics.text(&ServerOptions::default(), &Store::new(StoreOptions::default()).view());
         assert!(text.contains(r#"{verb="other",code="405"} 2"#), "{text}");
     }
 }

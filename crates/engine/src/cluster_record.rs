@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
+pub use coracle_api::settings::CLUSTERS;
+use coracle_api::settings::NAME;
+use coracle_api::{Attributes, Object, ObjectKey, canonical_json};
 use coracle_raft::MemberId;
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-
-/// The resource of the record.
-pub const CLUSTERS: GroupResource = GroupResource::builtin("coracle.dev", "clusters");
-/// Its only object.
-const NAME: &str = "cluster";
 
 /// A cluster, as it knows itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +20,9 @@ pub struct ClusterRecord {
     pub feature_level: u32,
     /// The level of each member's program, as the member says.
     pub levels: BTreeMap<MemberId, u32>,
+    /// The bytes of memory of each member that measures them. The API server derives the store's quota from the lowest.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub memory: BTreeMap<MemberId, u64>,
 }
 
 impl ClusterRecord {

@@ -1,6 +1,6 @@
 //! The feature level: a cluster uses new commands, settlements and encodings only once all members understand them.
 //!
-//! Every member writes its program's level into the cluster's record. The leader raises the cluster's level to the least of these,
+//! Every member writes its program's level and its memory into the cluster's record. The leader raises the cluster's level to the least of these,
 //! one record at a time, and never lowers it. A program that knows less than the cluster uses must not go on: it would misread the
 //! log.
 
@@ -67,9 +67,14 @@ impl ControlPlane {
         let stays = |record: &&MemberRecord| record.wants != Wants::Removed;
         if members.iter().filter(stays).any(|member| member.id == id) {
             record.levels.insert(id, self.options.feature_level);
+            match self.options.server.memory {
+                Some(bytes) => record.memory.insert(id, bytes),
+                None => record.memory.remove(&id),
+            };
         }
         if self.is_leading() {
             record.levels.retain(|id, _| members.iter().filter(stays).any(|member| member.id == *id));
+            record.memory.retain(|id, _| record.levels.contains_key(id));
             let levels: Option<Vec<u32>> =
                 members.iter().filter(stays).map(|member| record.levels.get(&member.id).copied()).collect();
             if let Some(least) = levels.and_then(|levels| levels.into_iter().min()) {

@@ -15,6 +15,8 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::resources::{KEY_VALUES, NAMESPACES, PODS, SERVICE_ACCOUNTS};
 use coracle_api::{Attributes, Object, ObjectKey, Revision, Uid, canonical_json};
+use coracle_apiserver::ServerOptions;
+use coracle_apiserver::store_quota::{self, Priority};
 use coracle_base::{Instant, Now};
 use coracle_node::runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use coracle_store::{Precondition, Settlement, Transaction, View, Write};
@@ -120,7 +122,24 @@ impl Bucket {
     /// # Errors
     ///
     /// The message names the exceeded bound or the problem with the value.
-    pub fn prepare(&self, view: &View, call: &KeyValueCall, reserved: Rows) -> Result<Prepared, KeyValueError> {
+    pub fn prepare(
+        &self,
+        options: &ServerOptions,
+        view: &View,
+        call: &KeyValueCall,
+        reserved: Rows,
+    ) -> Result<Prepared, KeyValueError> {
+        let prepared = self.effect(view, call, reserved)?;
+        if let Prepared::Write { growth, .. } = &prepared
+            && *growth != Rows::default()
+        {
+            let priority = if growth.count > 0 { Priority::Creation } else { Priority::Growth };
+            store_quota::check(options, view, &self.namespace, priority).map_err(other)?;
+        }
+        Ok(prepared)
+    }
+
+    fn effect(&self, view: &View, call: &KeyValueCall, reserved: Rows) -> Result<Prepared, KeyValueError> {
         match call {
             KeyValueCall::Open => Ok(Prepared::Answer(KeyValueAnswer::Done)),
             KeyValueCall::Get(keys) => self.values(view, keys).map(Prepared::Answer),

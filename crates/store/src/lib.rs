@@ -17,6 +17,7 @@ mod transaction;
 mod view;
 mod window;
 
+pub use root::stored_size;
 pub use settlement::{Pool, Render, Settlement, Want};
 pub use sort_key::{NameKey, SortKey};
 pub use state::{CodecError, Store, StoreOptions};

@@ -13,6 +13,17 @@ use crate::{NameKey, SortKey};
 
 /// The name prefix of an index over a label instead of an attribute.
 const LABELS: &str = "metadata.labels.";
+/// The estimated memory of an object beside its body: its key, parsed metadata, attributes and entries in the indexes.
+const OBJECT_OVERHEAD: usize = 1024;
+/// The same for each label, finalizer and owner reference, which the store also keeps parsed.
+const ENTRY_OVERHEAD: usize = 128;
+
+/// The estimated bytes of memory that a stored object takes. Quotas count these, so that small objects have a bound, too.
+pub fn stored_size(object: &Object) -> usize {
+    let metadata = object.metadata();
+    let entries = metadata.labels.len() + metadata.finalizers.len() + metadata.owner_references.len();
+    object.body().len() + OBJECT_OVERHEAD + entries * ENTRY_OVERHEAD
+}
 
 /// The state at one revision.
 #[derive(Clone, Debug)]
@@ -23,6 +34,10 @@ pub(crate) struct Root {
     pub(crate) pools: Pools,
     /// The bytes of all bodies.
     pub(crate) bytes: usize,
+    /// The [`stored_size`] of all objects.
+    pub(crate) size: usize,
+    /// The same for each namespace that has objects.
+    pub(crate) namespace_sizes: OrdMap<Arc<str>, usize>,
     /// Resource (its `Display` form) and attribute of every attribute index, as the options name them.
     indexed: Arc<[(String, String)]>,
     /// A resource stays here when its last object is gone, for its last change: there are as many as kinds were ever stored.
@@ -46,8 +61,6 @@ pub(crate) struct Table {
     pub(crate) last_change: Revision,
     count: usize,
     namespaces: OrdMap<Arc<str>, Namespace>,
-    /// The bytes of the bodies in each of `namespaces`.
-    bytes: OrdMap<Arc<str>, usize>,
     attributes: Vec<AttributeIndex>,
 }
 
@@ -89,6 +102,8 @@ impl Root {
             compacted: Revision(0),
             pools: Pools::default(),
             bytes: 0,
+            size: 0,
+            namespace_sizes: OrdMap::new(),
             indexed: indexed.into(),
             tables: OrdMap::new(),
             owned: OrdMap::new(),
@@ -134,7 +149,7 @@ impl Root {
         let table = self.table_mut(&object.key().resource);
         table.last_change = revision;
         let old = table.put(&object);
-        self.bytes = self.bytes + object.body().len() - old.as_ref().map_or(0, |old| old.body().len());
+        self.account(object.key(), old.as_deref(), Some(&object));
         match &old {
             Some(old) if same_references(old, &object) => {}
             old => {
@@ -174,7 +189,7 @@ impl Root {
         let table = self.table_mut(&key.resource);
         table.last_change = revision;
         let old = table.remove(key)?;
-        self.bytes -= old.body().len();
+        self.account(key, Some(&old), None);
         self.unlink(&old);
         Some(old)
     }
@@ -196,16 +211,23 @@ impl Root {
             let attributes = of_resource
                 .map(|(_, attribute)| AttributeIndex { attribute: attribute.as_str().into(), keys: OrdMap::new() })
                 .collect();
-            let table = Table {
-                last_change: Revision(0),
-                count: 0,
-                namespaces: OrdMap::new(),
-                bytes: OrdMap::new(),
-                attributes,
-            };
+            let table = Table { last_change: Revision(0), count: 0, namespaces: OrdMap::new(), attributes };
             self.tables.insert(Arc::new(resource.clone()), Arc::new(table));
         }
         Arc::make_mut(self.tables.get_mut(resource).expect("the table is there"))
+    }
+
+    /// Updates the counters of bytes after a change of one object.
+    fn account(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
+        let [removed, added] = [old, new].map(|object| object.map_or(0, |object| object.body().len()));
+        self.bytes = self.bytes + added - removed;
+        let [removed, added] = [old, new].map(|object| object.map_or(0, stored_size));
+        self.size = self.size + added - removed;
+        let size = self.namespace_sizes.entry(key.namespace.clone()).or_default();
+        *size = *size + added - removed;
+        if *size == 0 {
+            self.namespace_sizes.remove(&*key.namespace);
+        }
     }
 
     fn link(&mut self, object: &Object) {
@@ -246,11 +268,6 @@ fn same_references(a: &Object, b: &Object) -> bool {
 }
 
 impl Table {
-    /// The bytes of the bodies in a namespace.
-    pub(crate) fn bytes(&self, namespace: &str) -> usize {
-        self.bytes.get(namespace).copied().unwrap_or(0)
-    }
-
     /// How many objects there are, in one namespace or in all.
     pub(crate) fn count(&self, namespace: Option<&str>) -> usize {
         match namespace {
@@ -302,8 +319,6 @@ impl Table {
         if old.is_none() {
             self.count += 1;
         }
-        let bytes = self.bytes.entry(key.namespace.clone()).or_default();
-        *bytes = *bytes + object.body().len() - old.as_ref().map_or(0, |old| old.body().len());
         for index in &mut self.attributes {
             let value = value_of(object, &index.attribute);
             match old.as_ref().map(|old| value_of(old, &index.attribute)) {
@@ -321,9 +336,6 @@ impl Table {
         let old = objects.remove(&NameKey::of(&key.name))?;
         if objects.is_empty() {
             self.namespaces.remove(&*key.namespace);
-            self.bytes.remove(&*key.namespace);
-        } else if let Some(bytes) = self.bytes.get_mut(&*key.namespace) {
-            *bytes -= old.body().len();
         }
         self.count -= 1;
         for index in &mut self.attributes {
@@ -384,7 +396,8 @@ impl Root {
             again.touch(resource, table.last_change);
         }
         assert_eq!(again.tables, self.tables);
-        assert_eq!(again.bytes, self.bytes);
+        assert_eq!((again.bytes, again.size), (self.bytes, self.size));
+        assert_eq!(again.namespace_sizes, self.namespace_sizes);
         assert_eq!(again.owned, self.owned);
         assert_eq!(again.uids, self.uids);
     }

@@ -118,9 +118,9 @@ impl View {
         self.root.table(resource).map_or(0, |table| table.count(namespace))
     }
 
-    /// The bytes of the stored bodies of a resource in a namespace. It reads a counter, not the objects.
-    pub fn bytes(&self, resource: &GroupResource, namespace: &str) -> usize {
-        self.root.table(resource).map_or(0, |table| table.bytes(namespace))
+    /// The [`stored_size`](crate::stored_size) of the objects of all resources, in one namespace or in all. It reads a counter.
+    pub fn size(&self, namespace: Option<&str>) -> usize {
+        namespace.map_or(self.root.size, |namespace| self.root.namespace_sizes.get(namespace).copied().unwrap_or(0))
     }
 
     /// The bytes of all stored bodies.

@@ -51,6 +51,11 @@ pub struct Machine {
     pub disk_free_bytes: Option<u64>,
     /// All bytes of that file system.
     pub disk_bytes: Option<u64>,
+    /// The size of the stored objects in bytes.
+    #[serde(default)]
+    pub store_bytes: u64,
+    /// The size from which the cluster refuses new objects. An older member reports none.
+    pub store_quota_bytes: Option<u64>,
     /// The certificates that clients check.
     pub certificates: Vec<Certificate>,
 }

@@ -12,7 +12,7 @@ use crate::context::{Context, Finish, Proposal, Shape, Step};
 use crate::request::options::WriteOptions;
 use crate::rules::Rules;
 use crate::validation::meta;
-use crate::{admission, decode, error, external_ips, limit_ranger, managed_fields, pod_security, quota};
+use crate::{admission, decode, error, external_ips, limit_ranger, managed_fields, pod_security, quota, store_quota};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
@@ -134,6 +134,7 @@ fn mutate(context: &mut Context<'_>, value: &mut Value, generated_name: bool) ->
 
 /// The object that a transaction would store: with the addresses and ports that it would be given.
 pub(crate) fn tried(context: &Context<'_>, key: &ObjectKey, transaction: &Transaction) -> Result<Value, Status> {
+    store_quota::admit(context, key, transaction)?;
     let applied =
         context.view.try_out(transaction).map_err(|refused| error::refused(context.resource, key, refused))?;
     let object = applied.objects.into_iter().next().flatten();

@@ -1,13 +1,11 @@
 //! Requests that would cost the cluster far more than their size.
 
-use std::sync::Arc;
-
 use coracle_api::resources::CONFIG_MAPS;
 use coracle_api::{Attributes, Method, ObjectKey, UserInfo, canonical_json};
 use coracle_store::{Transaction, Write};
 use serde_json::{Value, json};
 
-use crate::harness::{MAPS, Server, config_map, request};
+use crate::harness::{MAPS, Server, request};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const RESERVED: &str = "$serde_json::private::RawValue";
@@ -81,37 +79,6 @@ fn a_strategic_merge_of_long_lists_is_refused() {
         let response = server.response(patch.json(json!({"metadata": {field: texts(6_000)}})));
         assert_eq!(response.status, 413, "{field}");
     }
-}
-
-#[test]
-fn a_full_namespace_takes_no_more_until_objects_shrink_or_go() {
-    let mut server = Server::new();
-    Arc::make_mut(&mut server.options).max_namespace_bytes = 2_000;
-    let (path, data) = (format!("{MAPS}/a"), |bytes| json!({"data": {"large": "x".repeat(bytes)}}));
-    server.ok(Method::Post, MAPS, config_map("a", "1"));
-    server.ok(Method::Post, MAPS, config_map("b", "1"));
-    let codes = [2_000, 4_000, 4_001, 2_000, 4_000].map(|bytes| server.merge(&path, data(bytes)).status);
-    assert_eq!(codes, [200, 200, 403, 200, 200]);
-    assert_eq!(server.fails(Method::Post, MAPS, config_map("c", "1")).0, 403);
-    server.ok(Method::Post, "/api/v1/namespaces/kube-system/configmaps", json!({"metadata": {"name": "c"}}));
-    server.response(request(Method::Delete, &path));
-    server.ok(Method::Post, MAPS, config_map("c", "1"));
-}
-
-#[test]
-fn a_namespace_has_room_for_more_pods_in_a_cluster_of_more_nodes() {
-    let mut server = Server::new();
-    let pods = "/api/v1/namespaces/default/pods";
-    let pod = json!({"metadata": {"generateName": "p", "annotations": {"large": "x".repeat(10_000)}},
-        "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    let options = Arc::make_mut(&mut server.options);
-    (options.max_namespace_bytes, options.pod_prefix) = (10_000, 15);
-    server.ok(Method::Post, pods, pod.clone());
-    assert_eq!(server.fails(Method::Post, pods, pod.clone()).0, 403);
-    for _ in 0..256 {
-        server.ok(Method::Post, "/api/v1/nodes", json!({"metadata": {"generateName": "n"}}));
-    }
-    server.ok(Method::Post, pods, pod);
 }
 
 #[test]

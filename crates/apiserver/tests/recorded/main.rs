@@ -22,6 +22,7 @@ mod policies;
 mod recording;
 mod short_paths;
 mod signing_requests;
+mod store_quota;
 mod subresources;
 mod tokens;
 mod watches;

@@ -46,6 +46,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         pod_toleration: None,
         deny_service_external_ips: None,
         pod_security: None,
+        store_quota: None,
         docker: join.docker,
         registries: join.registries,
         network: join.network,

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use http::Method;
+use indicatif::HumanBytes;
 use serde_json::{Map, Value};
 
 use crate::args::Settings;
@@ -9,12 +10,13 @@ use crate::connection;
 use crate::terminal::{note, say};
 
 /// The settings as the command line calls them, and as the cluster does.
-const NAMES: [(&str, &str); 5] = [
+const NAMES: [(&str, &str); 6] = [
     ("node-grace", "nodeGraceSeconds"),
     ("pod-toleration", "podTolerationSeconds"),
     ("voter-silence", "voterSilenceSeconds"),
     ("deny-service-external-ips", "denyServiceExternalIPs"),
     ("pod-security", "podSecurity"),
+    ("store-quota", "storeQuotaBytes"),
 ];
 /// The note for a user that changes the toleration of pods.
 pub(super) const TOLERATIONS_STAY: &str =
@@ -28,7 +30,9 @@ pub(crate) async fn run(asked: Settings) -> Result<()> {
     let deny = asked.deny_service_external_ips.map(Value::from);
     let level = asked.pod_security.map(|level| Value::from(level.as_str()));
     let times = [asked.node_grace, asked.pod_toleration, asked.voter_silence].map(|time| time.map(Value::from));
-    for ((_, field), value) in NAMES.iter().zip(times.into_iter().chain([deny, level])) {
+    for ((_, field), value) in
+        NAMES.iter().zip(times.into_iter().chain([deny, level, asked.store_quota.map(Value::from)]))
+    {
         changes.extend(value.map(|value| ((*field).to_owned(), value)));
     }
     let settings = if changes.is_empty() {
@@ -38,6 +42,9 @@ pub(crate) async fn run(asked: Settings) -> Result<()> {
     };
     for (name, field) in NAMES {
         let shown = match &settings[field] {
+            Value::Number(bytes) if field.ends_with("Bytes") => {
+                bytes.as_u64().filter(|bytes| *bytes > 0).map_or("auto".into(), |bytes| HumanBytes(bytes).to_string())
+            }
             Value::Number(seconds) => format!("{seconds}s"),
             Value::String(text) => text.clone(),
             other => other.to_string(),

@@ -42,6 +42,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     part("Services", columns(&ports.collect::<Vec<_>>()).into_iter().chain(more));
     if let Some(machine) = &machine {
         part("Data", [disk(machine)]);
+        part("Store", store(machine));
         let ends = machine.certificates.iter().map(|one| format!("{} ends {}", one.name, relative(&one.expires, &now)));
         part("Certificates", [ends.collect::<Vec<_>>().join(", ")]);
     }
@@ -109,6 +110,13 @@ fn disk(machine: &Machine) -> String {
     let Some((free, all)) = machine.disk_free_bytes.zip(machine.disk_bytes) else { return directory.clone() };
     let line = format!("{directory}, {} of {} free", HumanBytes(free), HumanBytes(all));
     if free < all / DISK_LOW_PART { paint(Tone::Bad, &format!("{line}: the disk is nearly full")) } else { line }
+}
+
+fn store(machine: &Machine) -> Option<String> {
+    let quota = machine.store_quota_bytes?;
+    let line = format!("{} of {} used", HumanBytes(machine.store_bytes), HumanBytes(quota));
+    let remedy = "full; delete objects, or raise `coracle settings --store-quota`";
+    Some(if machine.store_bytes < quota { line } else { paint(Tone::Bad, &format!("{line}: {remedy}")) })
 }
 
 /// Prints this program's version, and the cluster's where one answers.

@@ -170,6 +170,9 @@ async fn start(
     if let Some(level) = up.pod_security {
         builder = builder.pod_security(level);
     }
+    if let Some(bytes) = up.store_quota {
+        builder = builder.store_quota(bytes);
+    }
     if up.lan {
         builder = builder.lan();
     }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use coracle_apiserver::ServerOptions;
 use coracle_node::Capacity;
 
-use crate::ClusterBuilder;
+use crate::{ClusterBuilder, ClusterClock};
 
 impl ClusterBuilder {
     /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the machine's size, and 110 pods.
@@ -34,6 +34,20 @@ impl ClusterBuilder {
     pub fn pod_range(mut self, network: Ipv4Addr, prefix: u8) -> Self {
         self.pod_range = Some((network, prefix));
         self
+    }
+
+    /// The size of all stored objects from which the cluster refuses new ones, in bytes: at least 4 MiB. The default, 0, is an eighth of the
+    /// smallest member's memory. Deletions always work. The setting is persistent and applies to the whole cluster.
+    #[must_use]
+    pub fn store_quota(mut self, bytes: u64) -> Self {
+        self.cluster_settings.insert("storeQuotaBytes".into(), bytes.into());
+        self
+    }
+
+    /// The memory of each member of this process. A cluster under virtual time must not depend on the machine.
+    pub(crate) fn member_memory(&self) -> Option<u64> {
+        let memory = (self.clock == ClusterClock::System).then(crate::system::memory).flatten()?;
+        Some(memory.capacity / self.members_or_one())
     }
 
     /// The API server's default options, with the chosen pod range.

@@ -54,7 +54,7 @@ pub(super) async fn serve(
     let user = check()?;
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
-            let text = process.metrics.text(&process.view());
+            let text = process.metrics.text(&process.options, &process.view());
             let mut response = coracle_api::Response::text(200, text);
             response.headers =
                 vec![("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8".into())];

@@ -46,6 +46,39 @@ fn follower(cluster: &Cluster) -> u64 {
         .unwrap()
 }
 
+#[tokio::test(start_paused = true)]
+async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_namespace_makes_room() {
+    let cluster = three().clock(ClusterClock::Virtual).fake_nodes(1).store_quota(4 << 20).start().await.unwrap();
+    let pod =
+        "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: n0}, spec: {containers: [{name: c, image: i}]}}";
+    for number in 0..5 {
+        cluster.apply(&format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: n{number}}}}}")).await.unwrap();
+    }
+    cluster.apply(pod).await.unwrap();
+    let read_pod = || Request::new(Method::Get, "/api/v1/namespaces/n0/pods/p", UserInfo::default());
+    at_last("the pod runs", Duration::from_mins(1), async || {
+        (cluster.request(read_pod()).await.value()["status"]["phase"] == "Running").then_some(())
+    })
+    .await;
+    for (number, kilobytes) in [900, 900, 900, 900, 1_000].into_iter().enumerate() {
+        let map = json!({"metadata": {"name": "large"}, "data": {"k": "x".repeat(kilobytes * 1_000)}});
+        let path = format!("/api/v1/namespaces/n{number}/configmaps");
+        succeeded(&cluster.request(Request::new(Method::Post, path, UserInfo::default()).json(map)).await);
+    }
+    for member in cluster.members() {
+        let refused = cluster.member(member).request(create("more")).await.unwrap().failure().expect("it is full");
+        assert!(refused.message.contains("is limited to 4194304"), "{refused}");
+    }
+    let namespace = |method| Request::new(method, "/api/v1/namespaces/n0", UserInfo::default());
+    succeeded(&cluster.request(namespace(Method::Delete)).await);
+    at_last("the namespace is gone", Duration::from_mins(2), async || {
+        (cluster.request(namespace(Method::Get)).await.status == 404).then_some(())
+    })
+    .await;
+    succeeded(&cluster.request(create("more")).await);
+    cluster.shutdown().await;
+}
+
 #[tokio::test]
 async fn what_is_written_through_one_member_is_read_through_every_other_at_once() {
     let cluster = three().start().await.unwrap();

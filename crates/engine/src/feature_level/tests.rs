@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::Response;
+use coracle_apiserver::{ServerOptions, store_quota};
 use coracle_raft::{Config, MemberId, PersistId};
 use coracle_store::StoreOptions;
 
@@ -22,7 +23,7 @@ struct Group {
 fn options(id: MemberId, level: u32) -> ControlPlaneOptions {
     ControlPlaneOptions {
         raft: Config { voters: (1..=3).map(MemberId).collect(), ..Config::single(id) },
-        server: Arc::default(),
+        server: Arc::new(ServerOptions { memory: Some(id.0 << 30), ..ServerOptions::default() }),
         store: StoreOptions::default(),
         controllers: |_, _| Vec::new(),
         seed: id.0,
@@ -144,4 +145,21 @@ fn a_removed_member_holds_nobody_back() {
     group.planes.remove(&MemberId(1));
     group.run();
     group.check(2);
+}
+
+#[test]
+fn every_member_takes_the_stores_quota_from_the_smallest_member_until_that_is_removed() {
+    let quotas = |group: &Group| -> Vec<u64> {
+        group.planes.values().map(|plane| store_quota::of(&plane.options.server, plane.view()) >> 20).collect()
+    };
+    let mut group = Group::of_levels([1, 1, 1]);
+    assert_eq!(quotas(&group), [128; 3]);
+    let leader = group.leader();
+    let view = group.planes[&leader].view().clone();
+    let gone = MemberRecord { wants: Wants::Removed, ..MemberRecord::find(&view, MemberId(1)).unwrap() };
+    group.step(leader, Input::Submit(ProposalId(9), gone.update(&view).unwrap()));
+    group.run();
+    group.planes.remove(&MemberId(1));
+    group.run();
+    assert_eq!(quotas(&group), [256; 2]);
 }

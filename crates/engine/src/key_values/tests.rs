@@ -33,11 +33,12 @@ fn shop() -> Vec<Transaction> {
 
 struct World {
     store: Store,
+    options: ServerOptions,
 }
 
 impl World {
     fn new() -> Self {
-        let mut world = Self { store: Store::new(StoreOptions::default()) };
+        let mut world = Self { store: Store::new(StoreOptions::default()), options: ServerOptions::default() };
         for transaction in shop() {
             world.apply(transaction).unwrap();
         }
@@ -54,7 +55,7 @@ impl World {
     }
 
     fn prepare(&self, call: &KeyValueCall) -> Result<Prepared, KeyValueError> {
-        self.bucket("stock")?.prepare(&self.store.view(), call, Rows::default())
+        self.bucket("stock")?.prepare(&self.options, &self.store.view(), call, Rows::default())
     }
 
     /// Prepares a call and applies its write.
@@ -111,6 +112,16 @@ fn said(result: Result<KeyValueAnswer, KeyValueError>) -> String {
 }
 
 #[test]
+fn rows_count_towards_the_quota_of_their_namespace() {
+    let mut world = World::new();
+    world.options.max_namespace_bytes = VALUE_BYTES_MAX;
+    world.set("large", &large(VALUE_BYTES_MAX)).unwrap();
+    assert!(said(world.set("next", b"v")).contains("exceeded quota: the namespace shop"));
+    world.set("large", b"smaller").unwrap();
+    world.set("next", b"v").unwrap();
+}
+
+#[test]
 fn what_is_set_is_read_whatever_its_bytes_and_its_key() {
     let mut world = World::new();
     assert_eq!(world.get("a/b c"), None);
@@ -156,10 +167,10 @@ fn buckets_and_accounts_do_not_see_each_other() {
     let other = world.bucket("stock2").unwrap();
     let get = KeyValueCall::Get(vec!["a".into()]);
     let nothing = Ok(Prepared::Answer(KeyValueAnswer::Values(vec![None])));
-    assert_eq!(other.prepare(&view, &get, Rows::default()), nothing);
+    assert_eq!(other.prepare(&world.options, &view, &get, Rows::default()), nothing);
     for account in ["til", "till2"] {
         let other = Bucket { namespace: "shop".into(), account: account.into(), name: "stock".into() };
-        assert_eq!(other.prepare(&view, &get, Rows::default()), nothing);
+        assert_eq!(other.prepare(&world.options, &view, &get, Rows::default()), nothing);
     }
     assert_eq!(world.bucket(""), world.bucket("default"));
 }
@@ -222,8 +233,8 @@ fn an_account_stores_so_many_bytes_and_what_is_under_way_counts() {
     let set = KeyValueCall::Set(vec![("small".into(), "v".into())]);
     let reserved = Rows { count: 0, bytes: 2 * VALUE_BYTES_MAX };
     let bucket = world.bucket("stock").unwrap();
-    assert!(bucket.prepare(&world.store.view(), &set, reserved).is_err());
-    assert!(bucket.prepare(&world.store.view(), &set, Rows::default()).is_ok());
+    assert!(bucket.prepare(&world.options, &world.store.view(), &set, reserved).is_err());
+    assert!(bucket.prepare(&world.options, &world.store.view(), &set, Rows::default()).is_ok());
     world.set("0", b"").unwrap();
     world.set("x", b"there is room again").unwrap();
 }
@@ -314,7 +325,8 @@ fn the_rows_of_a_namespace_go_with_it_once_its_pods_are_gone() {
     let bucket = Bucket::of_pod(alone.plane.view(), &"pod".into(), "stock").unwrap();
     for thousand in 0..3 {
         let pairs = (0..1000).map(|key| (format!("{thousand}-{key}"), Bytes::from("v"))).collect();
-        let prepared = bucket.prepare(alone.plane.view(), &KeyValueCall::Set(pairs), Rows::default());
+        let prepared =
+            bucket.prepare(&ServerOptions::default(), alone.plane.view(), &KeyValueCall::Set(pairs), Rows::default());
         let Ok(Prepared::Write { transaction, .. }) = prepared else { panic!("it is a write") };
         alone.submit(transaction);
     }

@@ -9,12 +9,12 @@ use coracle_store::{Precondition, Transaction};
 use serde_json::{Map, Value};
 
 use super::{Kind, body};
+use crate::admission;
 use crate::context::{Context, Finish, Proposal, Shape};
 use crate::kinds::pod::status_check_reads_spec;
 use crate::request::options::WriteOptions;
 use crate::validation::meta::is_valid_manager;
 use crate::verb::create::{check_storable, put_body};
-use crate::{admission, bounds};
 
 /// The proposal that the general path would make; `None` leaves the request to that path.
 pub(super) fn propose(context: &mut Context<'_>, kind: Kind, old: &Object, options: &WriteOptions) -> Option<Proposal> {
@@ -74,7 +74,6 @@ fn applies(context: &Context<'_>, old: &Object, options: &WriteOptions) -> bool 
         && old.metadata().deletion_timestamp.is_none()
         && !admission::mutates(context)
         && !admission::validates(context)
-        && bounds::objects_may_grow(context)
 }
 
 /// Beside the status a node sends the pod's uid, as a precondition.
