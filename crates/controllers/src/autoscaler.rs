@@ -21,7 +21,7 @@ use self::replicas::Workload;
 use self::targets::Targets;
 use crate::object::{count, list, notice, number, patch_status, read, set_condition, text, warning};
 use crate::scale::Scale;
-use crate::{Action, Context, Controller, Failure, Outcome, Patch, Watch};
+use crate::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch};
 
 /// The time between rounds, as in Kubernetes.
 const PERIOD: Duration = Duration::from_secs(15);
@@ -44,8 +44,8 @@ struct State {
     next_round: Instant,
     /// The answers of this round, by the index of their metric.
     answers: BTreeMap<usize, Response>,
-    /// Why the API server refused the last change of the scale.
-    refusal: Option<String>,
+    /// The last change of the scale with its reason, as Events quote it.
+    change: String,
     history: History,
 }
 
@@ -80,12 +80,11 @@ impl Controller for AutoscalerController {
             conditions,
             actions: Vec::new(),
         };
-        if let Some(why) = state.refusal.take() {
-            round.fail(
-                ABLE,
-                "FailedUpdateScale",
-                &format!("the HPA controller was unable to update the target scale: {why}"),
-            );
+        if let Some(failure) = context.refusals.last().iter().find(|failure| failure.target != *key) {
+            state.history.undo_change();
+            let message =
+                format!("the HPA controller was unable to update the target scale: {}", failure.status.message);
+            round.set(ABLE, false, "FailedUpdateScale", &message);
         } else if now >= state.next_round {
             if let Some(questions) = round.run(state, &mut self.targets) {
                 return questions.into();
@@ -93,8 +92,13 @@ impl Controller for AutoscalerController {
             state.next_round = now + PERIOD;
             state.answers.clear();
         }
-        round.status["conditions"] = round.conditions.into();
-        round.actions.extend(patch_status(&object, &value, round.status));
+        if !round.conditions.is_empty() {
+            round.status["conditions"] = round.conditions.into();
+        }
+        // The status announces a new size only if the target has it.
+        let scaled = round.actions.iter().filter(|action| action.verb() == Verb::Patch);
+        let scaled: Vec<ObjectKey> = scaled.map(|action| action.target().clone()).collect();
+        round.actions.extend(patch_status(&object, &value, round.status).map(|status| status.after(scaled)));
         Outcome { requeue_after: Some(state.next_round.saturating_since(now)), ..round.actions.into() }
     }
 
@@ -104,13 +108,12 @@ impl Controller for AutoscalerController {
         }
     }
 
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        if let Some((state, failure)) =
-            self.states.get_mut(key).zip(failures.iter().find(|failure| failure.target != *key))
-        {
-            state.refusal = Some(failure.status.message.clone());
-            state.history.undo_change();
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        let why = &failure.status.message;
+        if failure.target == *object.key() {
+            return Some(warning(object, "FailedUpdateStatus", why));
         }
+        Some(warning(object, "FailedRescale", format!("{}; error: {why}", self.states.get(object.key())?.change)))
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -158,9 +161,9 @@ impl Round<'_> {
         } else if let Some(rival) = targets.rival(view, self.object) {
             self.fail(ACTIVE, "AmbiguousSelector", &format!("the HPA {rival:?} controls the same target"));
         } else if scale.desired > most {
-            self.rescale(&mut state.history, &scale, most, "Current number of replicas above Spec.MaxReplicas");
+            self.rescale(state, &scale, most, "Current number of replicas above Spec.MaxReplicas");
         } else if scale.desired < least {
-            self.rescale(&mut state.history, &scale, least, "Current number of replicas below Spec.MinReplicas");
+            self.rescale(state, &scale, least, "Current number of replicas below Spec.MinReplicas");
         } else if let Some(selector) = &scale.selector {
             let metrics: Vec<Metric<'_>> = list(&spec["metrics"]).iter().map(Metric::of).collect();
             if state.answers.len() < metrics.len() {
@@ -212,18 +215,19 @@ impl Round<'_> {
         let (wanted, (reason, message)) = state.history.limit(self.spec, current, stable, now);
         self.set("ScalingLimited", wanted != stable, reason, message);
         let why = if wanted > current { format!("{name} above target") } else { "All metrics below target".to_owned() };
-        self.rescale(&mut state.history, workload.scale, wanted, &why);
+        self.rescale(state, workload.scale, wanted, &why);
     }
 
-    fn rescale(&mut self, history: &mut History, scale: &Scale, wanted: i64, why: &str) {
+    fn rescale(&mut self, state: &mut State, scale: &Scale, wanted: i64, why: &str) {
         self.status["desiredReplicas"] = wanted.into();
         if wanted == scale.desired {
             return;
         }
-        history.note_change(wanted - scale.desired, self.context.now.mono);
+        state.change = format!("New size: {wanted}; reason: {why}");
+        state.history.note_change(wanted - scale.desired, self.context.now.mono);
         let patch = Patch::Merge(json!({"spec": {"replicas": wanted}}));
-        self.actions.push(Action::Patch { key: scale.object.key().clone(), subresource: Some("scale"), patch });
-        self.actions.push(notice(self.object, "SuccessfulRescale", format!("New size: {wanted}; reason: {why}")));
+        let write = Action::Patch { key: scale.object.key().clone(), subresource: Some("scale"), patch };
+        self.actions.extend(write.then(notice(self.object, "SuccessfulRescale", &state.change)));
         self.status["lastScaleTime"] = self.context.now.wall.rfc3339().into();
         self.set(
             ABLE,

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use coracle_api::events::{EventRecord, EventWrite};
 use coracle_api::resources::EVENTS;
-use coracle_api::{GroupResource, Object, ObjectKey, Response, Revision, Status, Uid};
+use coracle_api::{GroupResource, Object, ObjectKey, Response, Revision, Uid};
 use coracle_base::Now;
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::PodIndex;
+use crate::{Failure, PodIndex, Refusals};
 
 /// The subject of a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,9 +162,44 @@ pub enum Action {
     },
     /// Record an Event.
     Event(EventRecord),
+    /// An action with prerequisites; see [`Action::after`].
+    After {
+        /// The objects whose earlier writes in the same list must succeed.
+        prerequisites: Vec<ObjectKey>,
+        /// The action, which is no `After` itself.
+        action: Box<Self>,
+    },
 }
 
 impl Action {
+    /// The same action, which goes out only if all earlier writes of its list to these objects succeed.
+    ///
+    /// An object without such a write holds nothing back. An Event that reports a success needs the write as its prerequisite.
+    #[must_use]
+    pub fn after(self, objects: impl IntoIterator<Item = ObjectKey>) -> Self {
+        let (mut prerequisites, action) = self.into_parts();
+        prerequisites.extend(objects);
+        Self::After { prerequisites, action: Box::new(action) }
+    }
+
+    /// This write, and an action that depends on it.
+    pub(crate) fn then(self, next: Self) -> [Self; 2] {
+        let next = next.after([self.target().clone()]);
+        [self, next]
+    }
+
+    pub(crate) fn prerequisites(&self) -> &[ObjectKey] {
+        if let Self::After { prerequisites, .. } = self { prerequisites } else { &[] }
+    }
+
+    /// The prerequisites, and the action without them.
+    pub(crate) fn into_parts(self) -> (Vec<ObjectKey>, Self) {
+        match self {
+            Self::After { prerequisites, action } => (prerequisites, *action),
+            action => (Vec::new(), action),
+        }
+    }
+
     /// The object that the action is about.
     pub fn target(&self) -> &ObjectKey {
         match self {
@@ -175,6 +210,7 @@ impl Action {
             | Self::Delete { key, .. } => key,
             Self::Bind { pod, .. } => pod,
             Self::Event(record) => &record.regarding,
+            Self::After { action, .. } => action.target(),
         }
     }
 
@@ -188,6 +224,7 @@ impl Action {
             Self::Bind { .. } => Verb::Bind,
             Self::Get { .. } => Verb::Get,
             Self::Event(_) => Verb::Event,
+            Self::After { action, .. } => action.verb(),
         }
     }
 }
@@ -209,7 +246,7 @@ impl From<EventWrite> for Action {
 }
 
 /// The verb of an [`Action`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Verb {
     Create,
@@ -221,21 +258,18 @@ pub enum Verb {
     Event,
 }
 
-/// An action that the API server refused.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Failure {
-    /// The verb of the failed action.
-    pub verb: Verb,
-    /// On which object; without a name where it was to be generated.
-    pub target: ObjectKey,
-    /// The answer.
-    pub status: Status,
+impl Verb {
+    /// Whether the action changes its target.
+    pub(crate) fn is_write(self) -> bool {
+        !matches!(self, Self::Get | Self::Event)
+    }
 }
 
 /// The result of one reconcile.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// The actions, in order. A key is not reconciled again until all of them are settled; at most 100 are taken at a time.
+    /// The actions. Each may fail alone, unless [`Action::after`] ties it to others.
+    /// A key is not reconciled again until all of them are settled; at most 100 are taken at a time.
     pub actions: Vec<Action>,
     /// Reconcile again after this time even if nothing changes.
     pub requeue_after: Option<Duration>,
@@ -259,6 +293,8 @@ pub struct Context<'a> {
     pub pods: &'a PodIndex,
     /// The time.
     pub now: Now,
+    /// The writes that the API server refused for this key.
+    pub refusals: &'a Refusals,
 }
 
 /// A controller: a name, its watches, and a pure function.
@@ -272,9 +308,12 @@ pub trait Controller: fmt::Debug + Send {
     /// Decides for one key; the object may be gone. `&mut self` is for state that may be lost with the leader.
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome;
 
-    /// Takes the refusals of the key's last actions, before its next reconcile. The controller may report them
-    /// (`FailedCreate`) or choose another way, such as another name.
-    fn refused(&mut self, _key: &ObjectKey, _failures: &[Failure]) {}
+    /// The Event about a lasting refusal of a write for `object`; `None` leaves it to the log.
+    ///
+    /// The default is `FailedCreate`, `FailedDelete` or `FailedUpdate`. A controller overrides it where Kubernetes has other words.
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        failure.warning(object)
+    }
 
     /// Gets the answer to the [`Action::Get`] at this index of the key's last actions. The key is reconciled again after the last answer.
     fn fetched(&mut self, _key: &ObjectKey, _index: usize, _response: &Response) {}

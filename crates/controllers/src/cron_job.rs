@@ -23,9 +23,10 @@ use crate::job::finished;
 use crate::manager::ACTIONS_MAX;
 use crate::object::{
     controller_key, controller_reference, delete, from_template, list, patch_status, read, text, time, value_of,
+    warning,
 };
 use crate::workload::{REST_PER_POD, Workload};
-use crate::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch};
+use crate::{Action, Context, Controller, Failure, Outcome, Patch, Refusals, Verb, Watch};
 
 /// The annotation with the time of a Job's run. A Job of `kubectl create job --from` lacks it.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -33,13 +34,12 @@ const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 const MISSED_MAX: usize = 100;
 /// The most entries of `status.active`: the status must fit into the object, also when no Job ever ends.
 const ACTIVE_MAX: usize = 1000;
+/// How many finished Jobs one reconcile deletes. With their Events they leave room for the next run.
+const PRUNED_MAX: usize = 40;
 
 /// The CronJob controller.
 #[derive(Debug, Default)]
-pub struct CronJobController {
-    /// The messages of refused creations that still need an Event.
-    refusals: BTreeMap<ObjectKey, String>,
-}
+pub struct CronJobController;
 
 impl Controller for CronJobController {
     fn name(&self) -> &'static str {
@@ -54,29 +54,27 @@ impl Controller for CronJobController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let refusal = self.refusals.remove(key);
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
         let owner = Workload { object: &object, value: &value, gvk: CRON_JOB, finalizer: None };
         if owner.is_going() {
             return Outcome::default();
         }
-        let mut actions = Vec::from_iter(refusal.map(|message| owner.event(Warning, "FailedCreate", message)));
+        let mut actions = Vec::new();
         let cron = CronJob { jobs: jobs_of(context.view, &object), spec: &value["spec"], owner };
         cron.write_status(&mut actions);
-        cron.prune(&mut actions);
+        cron.prune(context.refusals, &mut actions);
         let next = if cron.spec["suspend"] == true { None } else { cron.schedule(context.now.wall, &mut actions) };
         let requeue_after = next.map(|at| at.saturating_since(context.now.wall));
         Outcome { actions, requeue_after, rest: REST_PER_POD * cron.jobs.len() as u32 }
     }
 
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        if let Some(failure) = failures.iter().find(|failure| failure.verb == Verb::Create) {
-            self.refusals.insert(key.clone(), format!("Error creating job: {}", failure.status.message));
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        let why = &failure.status.message;
+        match failure.verb {
+            Verb::Create => Some(warning(object, "FailedCreate", format!("Error creating job: {why}"))),
+            Verb::Delete => Some(warning(object, "FailedDelete", format!("Deleted job: {why}"))),
+            _ => failure.warning(object),
         }
-    }
-
-    fn forget(&mut self, key: &ObjectKey) {
-        self.refusals.remove(key);
     }
 }
 
@@ -135,30 +133,33 @@ impl<'a> CronJob<'a> {
             list(&old["active"]).iter().take(ACTIVE_MAX).map(|job| text(&job["name"])).collect();
         actions.extend(names.into_iter().filter_map(|name| {
             let end = self.jobs.get(name)?.end()?;
-            Some(self.owner.event(Normal, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}")))
+            let event =
+                self.owner.event(Normal, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}"));
+            Some(event.after([self.owner.object.key().clone()]))
         }));
     }
 
-    fn prune(&self, actions: &mut Vec<Action>) {
+    /// Deletes the finished Jobs beyond the history limits, once the status has recorded their runs and their success.
+    fn prune(&self, refusals: &Refusals, actions: &mut Vec<Action>) {
+        let mut surplus = Vec::new();
         for (end, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
             let Some(limit) = self.spec[limit].as_u64() else { continue };
             let mut jobs: Vec<_> =
                 self.jobs.values().rev().filter(|job| job.end() == Some(end) && job.stays()).collect();
             jobs.sort_by_cached_key(|job| Reverse(time(&job.value["status"]["startTime"])));
-            self.delete(jobs.into_iter().skip(limit as usize), actions);
+            surplus.extend(jobs.into_iter().skip(limit as usize));
         }
+        // Without its Job, a run that the status lacks would start again.
+        let recorded = time(&self.owner.value["status"]["lastScheduleTime"]);
+        surplus.retain(|job| time(&job.value["metadata"]["annotations"][SCHEDULED]) <= recorded);
+        let batch = refusals.pick(surplus, PRUNED_MAX, |job| job.object.key());
+        let own = self.owner.object.key();
+        actions.extend(batch.into_iter().flat_map(|job| self.delete(job)).map(|action| action.after([own.clone()])));
     }
 
-    /// A full list pushes the actions behind it into the next reconcile.
-    fn delete(&'a self, jobs: impl Iterator<Item = &'a Job<'a>>, actions: &mut Vec<Action>) {
-        for job in jobs.take(ACTIONS_MAX) {
-            actions.push(delete(job.object, Some("Background")));
-            actions.push(self.owner.event(
-                Normal,
-                "SuccessfulDelete",
-                format!("Deleted job {}", job.object.key().name),
-            ));
-        }
+    fn delete(&self, job: &Job<'_>) -> [Action; 2] {
+        let event = self.owner.event(Normal, "SuccessfulDelete", format!("Deleted job {}", job.object.key().name));
+        delete(job.object, Some("Background")).then(event)
     }
 
     fn timetable(&self) -> Result<(Schedule, Zone), Action> {
@@ -212,25 +213,30 @@ impl<'a> CronJob<'a> {
     fn start(&self, run: Timestamp, zone: &Zone, actions: &mut Vec<Action>) {
         let own = self.owner.object.key();
         let name = format!("{}-{}", own.name, run.as_secs() / 60);
+        let key = ObjectKey::new(JOBS, &own.namespace, &name);
         if !self.jobs.contains_key(name.as_str()) {
+            let mut replaced = Vec::new();
             match text(&self.spec["concurrencyPolicy"]) {
                 "Forbid" if self.active().next().is_some() => {
                     let message =
                         "Not starting job because prior execution is running and concurrency policy is Forbid";
                     return actions.push(self.owner.event(Normal, "JobAlreadyActive", message.into()));
                 }
-                "Replace" => self.delete(self.active().filter(|job| job.stays()), actions),
+                // A full list pushes the new Job into the next reconcile.
+                "Replace" => replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX)),
                 _ => {}
             }
             let mut object = from_template(&self.spec["jobTemplate"], &JOB, &name);
             object["metadata"]["annotations"][SCHEDULED] = zone.rfc3339(run).into();
             object["metadata"]["ownerReferences"] = json!([controller_reference(self.owner.object, &CRON_JOB)]);
-            actions.push(Action::Create { key: ObjectKey::new(JOBS, &own.namespace, &name), object });
-            actions.push(self.owner.event(Normal, "SuccessfulCreate", format!("Created job {name}")));
+            actions.extend(replaced.iter().flat_map(|job| self.delete(job)));
+            let create =
+                Action::Create { key: key.clone(), object }.after(replaced.iter().map(|job| job.object.key().clone()));
+            actions.extend(create.then(self.owner.event(Normal, "SuccessfulCreate", format!("Created job {name}"))));
         }
         // The patch names no resourceVersion. After a conflict a short Job could be gone already, and would run again.
         let metadata = json!({"uid": self.owner.value["metadata"]["uid"]});
         let patch = Patch::Merge(json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}));
-        actions.push(Action::Patch { key: own.clone(), subresource: Some("status"), patch });
+        actions.push(Action::Patch { key: own.clone(), subresource: Some("status"), patch }.after([key]));
     }
 }

@@ -42,7 +42,9 @@ impl Controller for CrdNamingController {
         let registry = context.view.registry();
         let group = registry.definitions_of(&key.name);
         let mut taken = None;
-        let actions = group.iter().filter(|definition| !is_settled(definition)).filter_map(|definition| {
+        let open = group.iter().filter(|definition| !is_settled(definition));
+        let open = context.refusals.pick(open, usize::MAX, |definition| definition.object.key());
+        let actions = open.into_iter().filter_map(|definition| {
             let all = || group.iter().flat_map(|other| names_in(&other.status["acceptedNames"])).collect();
             accept(definition, taken.get_or_insert_with(all), context.now.wall)
         });
@@ -143,25 +145,31 @@ impl Controller for CrdFinalizer {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Context { view, now, .. } = context;
+        let Context { view, now, refusals, .. } = context;
         let Some(object) = view.object(key).filter(|object| waits(object)) else { return Outcome::default() };
         let registry = view.registry();
         if let Some(definition) = registry.definition_named(&key.name) {
             let remain = definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
-            let (status, reason, message) = if remain {
-                ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress")
-            } else {
-                ("False", "InstanceDeletionCompleted", "removed all instances")
+            let all = view.list(&definition.group_resource, None).take_while(|_| remain);
+            let standing = all.filter(|object| object.metadata().deletion_timestamp.is_none());
+            let batch = refusals.pick(standing, BATCH_MAX, |object| object.key());
+            // A batch has refused objects only when no others are left, and then not always the same ones.
+            let is_refused = batch.iter().any(|object| refusals.message(object.key()).is_some());
+            let all = view.list(&definition.group_resource, None).take_while(|_| is_refused);
+            let refusal = all.map(|object| object.key()).find_map(|object| refusals.message(object));
+            let (status, reason, message) = match refusal {
+                _ if !remain => ("False", "InstanceDeletionCompleted", "removed all instances".into()),
+                Some(why) => ("True", "InstanceDeletionFailed", format!("could not issue all deletes: {why}")),
+                None => ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress".into()),
             };
             let mut conditions = list(&definition.status["conditions"]).to_vec();
-            set_condition(&mut conditions, "Terminating", status, reason, message, now.wall);
-            if conditions != list(&definition.status["conditions"]) {
-                return vec![patch(object, Some("status"), json!({"status": {"conditions": conditions}}))].into();
-            }
-            if remain {
-                let all = view.list(&definition.group_resource, None);
-                let standing = all.filter(|object| object.metadata().deletion_timestamp.is_none());
-                return standing.take(BATCH_MAX).map(|object| delete(object, None)).collect::<Vec<_>>().into();
+            set_condition(&mut conditions, "Terminating", status, reason, &message, now.wall);
+            let is_news = conditions != list(&definition.status["conditions"]);
+            if is_news || remain {
+                let status =
+                    is_news.then(|| patch(object, Some("status"), json!({"status": {"conditions": conditions}})));
+                let deletions = batch.into_iter().map(|object| delete(object, None));
+                return status.into_iter().chain(deletions).collect::<Vec<_>>().into();
             }
         }
         let kept: Vec<_> = object.metadata().finalizers.iter().filter(|name| *name != Definition::FINALIZER).collect();

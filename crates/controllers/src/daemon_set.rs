@@ -19,7 +19,7 @@ use crate::object::{count, label};
 use crate::pod::PodEntry;
 use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
 use crate::workload::{Batches, REST_PER_POD, Revision, owners_of, share};
-use crate::{Action, Context, Controller, Failure, Outcome, Watch};
+use crate::{Action, Context, Controller, Outcome, Watch};
 
 const KIND: Kind = Kind {
     gvk: DAEMON_SET,
@@ -69,10 +69,6 @@ impl Controller for DaemonSetController {
             outcome.rest = outcome.rest.max(REST_PER_POD * context.view.count(&NODES, None) as u32);
         }
         outcome
-    }
-
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        self.sets.refused(key, failures);
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -145,7 +141,11 @@ impl<'a> Plan<'a> {
         for slot in slots {
             let Some(old) = slot.old else { continue };
             match slot.new {
-                Some(new) if round.is_available(new) || !old.pod.is_ready() => self.delete.push(old),
+                Some(new) if round.is_available(new) || !old.pod.is_ready() => {
+                    self.delete.push(old);
+                    // The deletion may be refused, so the node counts until it has happened.
+                    most = most.saturating_sub(1);
+                }
                 None if !slot.is_blocked && round.is_available(old) => waiting.push(slot.node),
                 None if !slot.is_blocked => self.create.push(slot.node),
                 _ => most = most.saturating_sub(1),
@@ -186,7 +186,7 @@ fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut
         plan.replace(round, &slots, limit("maxUnavailable", slots.len()).max(1));
     }
     let doomed = round.ended.iter().chain(plan.delete.into_iter().filter(|entry| entry.is_active()));
-    batches.delete(&doomed.cloned().collect::<Vec<_>>(), actions);
+    batches.delete(&doomed.cloned().collect::<Vec<_>>(), round.context.refusals, actions);
     let pods = plan.create.into_iter().map(|node| {
         let (key, mut pod) = set.new_pod(&format!("{}-", set.object.key().name), rng);
         pod["metadata"]["labels"][REVISION_LABEL] = newest.into();

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use crate::object::{
     controller_key, controller_reference, list, number, owner_references, patch, read, selecting, selector_of, text,
-    value_of,
+    value_of, warning,
 };
-use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch};
+use crate::{Action, Context, Controller, EventRecord, EventType, Failure, Outcome, Verb, Watch};
 
 mod revision;
 mod rollout;
@@ -52,6 +52,13 @@ impl Controller for DeploymentController {
         let mut rollout = Rollout::new(context, &object, &value, sets);
         rollout.step();
         rollout.outcome()
+    }
+
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        match failure.verb {
+            Verb::Create => Some(warning(object, status::CREATE_ERROR, status::create_error(failure))),
+            _ => failure.warning(object),
+        }
     }
 }
 
@@ -162,6 +169,8 @@ struct Rollout<'a> {
     actions: Vec<Action>,
     /// The patch of the deployment's own revision, the last of all.
     numbering: Option<Action>,
+    /// The set whose creation the status announces.
+    announced: Option<ObjectKey>,
     outcome: Outcome,
 }
 
@@ -183,6 +192,7 @@ impl<'a> Rollout<'a> {
             conditions,
             actions: Vec::new(),
             numbering: None,
+            announced: None,
             outcome: Outcome::default(),
         }
     }
@@ -244,7 +254,7 @@ impl<'a> Rollout<'a> {
             let body = json!({"metadata": {"annotations": annotations}, "spec": {"replicas": set.target}});
             actions.push(patch(&set.object, None, body));
             if set.target != set.replicas {
-                actions.push(self.scaling_event(&set.object.key().name, set.replicas, set.target));
+                actions.push(self.scaling_event(set.object.key(), set.replicas, set.target));
             }
         }
         self.actions.extend(actions);
@@ -255,11 +265,12 @@ impl<'a> Rollout<'a> {
         json!({revision::DESIRED: self.replicas.to_string(), revision::MAX: max.to_string()})
     }
 
-    fn scaling_event(&self, set: &str, from: i64, to: i64) -> Action {
+    fn scaling_event(&self, set: &ObjectKey, from: i64, to: i64) -> Action {
         let direction = if to > from { "up" } else { "down" };
-        let message = format!("Scaled {direction} replica set {set} from {from} to {to}");
+        let message = format!("Scaled {direction} replica set {} from {from} to {to}", set.name);
         let uid = self.object.metadata().uid.as_ref();
         Action::Event(EventRecord::new(self.object.key(), uid, EventType::Normal, "ScalingReplicaSet", message))
+            .after([set.clone()])
     }
 
     fn deadline(&self) -> Option<std::time::Duration> {

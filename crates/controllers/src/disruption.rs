@@ -40,7 +40,7 @@ impl Controller for DisruptionController {
         ]
     }
 
-    fn reconcile(&mut self, Context { view, pods, now }: Context<'_>, key: &ObjectKey) -> Outcome {
+    fn reconcile(&mut self, Context { view, pods, now, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some((object, budget)) = read(view, key) else { return Outcome::default() };
         let (selector, generation) = (selector_of(&budget), object.metadata().generation);
         let pods = pods.selected(&key.namespace, &selector);
@@ -100,8 +100,9 @@ impl Controller for DisruptionController {
                 stale.into_iter().map(|(name, _)| (name, Value::Null)).collect::<Map<_, _>>().into();
         }
         Outcome {
-            actions: patch_status(&object, &budget, status)
-                .map_or_else(Vec::new, |write| [write].into_iter().chain(event).collect()),
+            actions: patch_status(&object, &budget, status).map_or_else(Vec::new, |write| {
+                [write].into_iter().chain(event.map(|event| event.after([key.clone()]))).collect()
+            }),
             requeue_after: waits.into_iter().min(),
             rest: REST_A_POD * pods.len() as u32,
         }

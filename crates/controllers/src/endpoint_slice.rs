@@ -13,10 +13,11 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use self::settled::Settled;
-use crate::object::{controller_reference, delete, list, patch, read, text, value_of};
+use crate::manager::ACTIONS_MAX;
+use crate::object::{controller_reference, delete, list, patch, read, text, value_of, warning};
 use crate::pod::PodEntry;
 use crate::service::{self, hostname, is_headless, publishes_unready, services_of_pod, target_reference};
-use crate::{Action, Context, Controller, Outcome, Watch};
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// How many endpoints a slice holds: Kubernetes' default.
 const SLICE_MAX: usize = 100;
@@ -77,6 +78,12 @@ impl Controller for EndpointSliceController {
             self.settled.insert(key.clone(), settled);
         }
         Outcome { actions, requeue_after: None, rest }
+    }
+
+    fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
+        let (ObjectKey { namespace, name, .. }, why) = (service.key(), &failure.status.message);
+        let message = format!("Error updating Endpoint Slices for Service {namespace}/{name}: {why}");
+        Some(warning(service, "FailedToUpdateEndpointSlices", message))
     }
 }
 
@@ -155,7 +162,9 @@ impl Plan<'_> {
                 None => actions.push(self.create(&ports, endpoints, rng)),
             }
         }
-        actions.extend(surplus.map(|slice| delete(&slice.object, None)));
+        // An endpoint leaves a surplus slice only once it is in another one.
+        let written: Vec<ObjectKey> = actions.iter().map(|action| action.target().clone()).collect();
+        actions.extend(surplus.take(ACTIONS_MAX).map(|slice| delete(&slice.object, None).after(written.clone())));
         actions
     }
 

@@ -12,6 +12,7 @@ use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::{Value, json};
 
+use crate::manager::ACTIONS_MAX;
 use crate::object::{controller_reference, delete, list, patch, read, text, value_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
@@ -75,7 +76,9 @@ impl Controller for EndpointSliceMirroringController {
                 }
             }
         }
-        actions.extend(existing.iter().map(|(slice, _)| delete(slice, None)));
+        // An address leaves a surplus slice only once it is in another one.
+        let written: Vec<ObjectKey> = actions.iter().map(|action| action.target().clone()).collect();
+        actions.extend(existing.iter().take(ACTIONS_MAX).map(|(slice, _)| delete(slice, None).after(written.clone())));
         actions.into()
     }
 }

@@ -8,10 +8,10 @@ use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{delete, list, patch, read};
+use crate::object::{delete, list, patch, read, warning};
 use crate::pod::PodEntry;
 use crate::service::{self, hostname, is_headless, publishes_unready, services_of_pod, target_reference};
-use crate::{Action, Context, Controller, Outcome, Watch};
+use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
 /// How many addresses an Endpoints object holds: Kubernetes' bound.
 const ADDRESSES_MAX: usize = 1000;
@@ -64,6 +64,16 @@ impl Controller for EndpointsController {
             Some((current, value)) => update(&current, &value, &labels, &subsets, truncated, &now),
         };
         Outcome { actions: action.into_iter().collect(), requeue_after: None, rest }
+    }
+
+    fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
+        let (reason, what) = match failure.verb {
+            Verb::Create => ("FailedToCreateEndpoint", "create endpoint for service"),
+            Verb::Patch => ("FailedToUpdateEndpoint", "update endpoint"),
+            _ => return failure.warning(service),
+        };
+        let (ObjectKey { namespace, name, .. }, why) = (service.key(), &failure.status.message);
+        Some(warning(service, reason, format!("Failed to {what} {namespace}/{name}: {why}")))
     }
 }
 

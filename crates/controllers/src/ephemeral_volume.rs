@@ -1,19 +1,14 @@
 //! Creates the claim of each generic ephemeral volume. The pod owns the claim, so the garbage collector deletes it.
 
-use std::collections::BTreeMap;
-
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, PODS};
-use coracle_api::{ObjectKey, storage};
+use coracle_api::{Object, ObjectKey, storage};
 
 use crate::object::{controller_key, controller_reference, from_template, list, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// The controller of generic ephemeral volumes.
 #[derive(Debug, Default)]
-pub struct EphemeralVolumeController {
-    /// The last refusal for each pod, until an Event reports it.
-    refusals: BTreeMap<ObjectKey, String>,
-}
+pub struct EphemeralVolumeController;
 
 impl Controller for EphemeralVolumeController {
     fn name(&self) -> &'static str {
@@ -28,15 +23,13 @@ impl Controller for EphemeralVolumeController {
     }
 
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
-        let refusal = self.refusals.remove(key);
         let Some(pod) = view.object(key).filter(|pod| pod.metadata().deletion_timestamp.is_none()) else {
             return Outcome::default();
         };
         if storage::claims_of(pod).all(|claim| view.object(&claim).is_some()) {
             return Outcome::default();
         }
-        let mut actions =
-            Vec::from_iter(refusal.map(|why| warning(pod, "FailedBinding", format!("ephemeral volume: {why}"))));
+        let mut actions = Vec::new();
         for volume in list(&pod.value(None)["spec"]["volumes"]) {
             let template = volume["ephemeral"].get("volumeClaimTemplate");
             let Some((template, name)) = template.zip(storage::claim_name(&key.name, volume)) else { continue };
@@ -50,7 +43,9 @@ impl Controller for EphemeralVolumeController {
         actions.into()
     }
 
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        self.refusals.extend(failures.first().map(|failure| (key.clone(), failure.status.message.clone())));
+    fn report(&self, pod: &Object, failure: &Failure) -> Option<Action> {
+        let (claim, why) = (&failure.target.name, &failure.status.message);
+        let volume = claim.strip_prefix(&*pod.key().name)?.strip_prefix('-')?;
+        Some(warning(pod, "FailedBinding", format!("ephemeral volume {volume}: create PVC {claim}: {why}")))
     }
 }

@@ -49,7 +49,7 @@ impl Controller for GarbageCollector {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some(object) = context.view.object(key) else { return Outcome::default() };
         if waits(object, ORPHAN) {
-            return orphan_dependents(context.view, object);
+            return orphan_dependents(context, object);
         }
         if waits(object, FOREGROUND) {
             return delete_dependents(context.view, object).into();
@@ -201,11 +201,11 @@ fn invalid_namespace(object: &Object, reference: &OwnerReference) -> Action {
 }
 
 /// `Orphan`: dependents forget the owner, then the owner goes.
-fn orphan_dependents(view: &View, owner: &Arc<Object>) -> Outcome {
+fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Object>) -> Outcome {
     let Some(uid) = &owner.metadata().uid else { return Outcome::default() };
-    let dependents: Vec<Action> = view
-        .owned_by(uid)
-        .take(BATCH_MAX)
+    let dependents: Vec<Action> = refusals
+        .pick(view.owned_by(uid), BATCH_MAX, |dependent| dependent.key())
+        .into_iter()
         .map(|dependent| without_references(dependent, |reference| reference.uid == *uid))
         .collect();
     if !dependents.is_empty() {

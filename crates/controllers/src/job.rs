@@ -24,8 +24,9 @@ use self::scale::Backoff;
 use self::tally::Tally;
 use self::verdict::Verdict;
 use crate::object::{condition_status, count, list, patch_status, read, set_condition, set_finalizer, value_of};
+use crate::pod::PodEntry;
 use crate::workload::{Batches, REST_PER_POD, Workload, owners_of};
-use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
+use crate::{Action, Context, Controller, EventType, Outcome, Watch};
 
 /// The finalizer that keeps a pod until the Job's status has counted it.
 const TRACKING: &str = "batch.kubernetes.io/job-tracking";
@@ -92,23 +93,17 @@ impl Controller for JobController {
         let tally = Tally::of(&job, &pods, stored.as_ref());
         let verdict = stored.clone().or_else(|| Verdict::reach(&value, &tally, now.wall));
         write_status(&job, &tally, verdict.as_ref(), now.wall, &mut actions);
-        progress.batches.report(view, &job, &mut actions);
+        progress.batches.report(context, &job, &mut actions);
         let (before, mut wake) = (actions.len(), None);
         if stored.is_some() {
-            progress.batches.delete(&tally.active, &mut actions);
+            progress.batches.delete(&tally.active, context.refusals, &mut actions);
         } else if verdict.is_none() && !job.is_going() {
             let retry = scale::scale(context, &job, &tally, progress, &mut self.rng, &mut actions);
             wake = retry.into_iter().chain(verdict::deadline(&value)).min();
         }
-        actions.extend(tally.counted.iter().take(RELEASES_MAX).map(|pod| set_finalizer(&pod.object, TRACKING, false)));
+        actions.extend(set_tracked(context, tally.counted.iter().copied(), false));
         let rest = if actions.len() > before { Duration::ZERO } else { REST_PER_POD * pods.len() as u32 };
         Outcome { actions, requeue_after: wake.map(|at| at.saturating_since(now.wall)), rest }
-    }
-
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        if let Some(progress) = self.progress.get_mut(key) {
-            progress.batches.refused(failures);
-        }
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -128,6 +123,12 @@ fn is_ours(job: &Value) -> bool {
 
 fn is_tracked(pod: &Object) -> bool {
     pod.metadata().finalizers.iter().any(|name| name == TRACKING)
+}
+
+/// Adds or removes the tracking finalizer of a batch of these pods.
+fn set_tracked<'a>(context: Context<'_>, pods: impl Iterator<Item = &'a PodEntry>, is_tracked: bool) -> Vec<Action> {
+    let batch = context.refusals.pick(pods, RELEASES_MAX, |entry| entry.object.key());
+    batch.into_iter().map(|entry| set_finalizer(&entry.object, TRACKING, is_tracked)).collect()
 }
 
 /// Whether a controller, this one or another, still counts the pods of the Job.
@@ -226,5 +227,5 @@ fn write_status(
         status["conditions"] = json!(conditions);
     }
     actions.extend(patch_status(job.object, job.value, status));
-    actions.extend(event);
+    actions.extend(event.map(|event| event.after([job.object.key().clone()])));
 }

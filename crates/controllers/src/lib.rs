@@ -8,12 +8,14 @@
 mod aggregated;
 mod controller;
 mod cursor;
+mod execution;
 mod manager;
 mod node;
 mod object;
 mod pod;
 mod pod_index;
 mod queue;
+mod refusals;
 mod scale;
 mod workload;
 
@@ -52,7 +54,7 @@ use coracle_base::Rng;
 
 pub use autoscaler::AutoscalerController;
 pub use cluster_role_aggregation::ClusterRoleAggregationController;
-pub use controller::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch, Watched};
+pub use controller::{Action, Context, Controller, Outcome, Patch, Verb, Watch, Watched};
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 pub use cron_job::CronJobController;
 pub use custom_resource_definition::{CrdFinalizer, CrdNamingController};
@@ -63,6 +65,7 @@ pub use endpoint_slice::EndpointSliceController;
 pub use endpoint_slice_mirroring::EndpointSliceMirroringController;
 pub use endpoints::EndpointsController;
 pub use ephemeral_volume::EphemeralVolumeController;
+pub use execution::{ActionResult, Execution};
 pub use expiry::ExpiryController;
 pub use garbage_collector::GarbageCollector;
 pub use job::JobController;
@@ -73,6 +76,7 @@ pub use persistent_volume::PersistentVolumeController;
 pub use pod_garbage_collector::PodGarbageCollector;
 pub use pod_index::PodIndex;
 pub use policy_status::PolicyStatusController;
+pub use refusals::{Failure, Refusals};
 pub use replica_set::ReplicaSetController;
 pub use resource_quota::ResourceQuotaController;
 pub use service_account::{RootCaPublisher, ServiceAccountController};
@@ -100,7 +104,7 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(TaintEvictionController::default()),
         Box::new(PodGarbageCollector::default()),
         Box::new(PersistentVolumeController::default()),
-        Box::new(EphemeralVolumeController::default()),
+        Box::new(EphemeralVolumeController),
         Box::new(DisruptionController),
         Box::new(ResourceQuotaController),
         Box::new(AutoscalerController::default()),
@@ -109,7 +113,7 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(GarbageCollector::default()),
         Box::new(EndpointSliceMirroringController::new(rng.fork())),
         Box::new(JobController::new(rng.fork())),
-        Box::new(CronJobController::default()),
+        Box::new(CronJobController),
         Box::new(StatefulSetController::default()),
         Box::new(DaemonSetController::new(names.fork())),
         Box::new(ReplicaSetController::of_replication_controllers(names.fork())),

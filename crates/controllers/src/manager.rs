@@ -1,26 +1,32 @@
 //! All controllers behind one door: changes in, actions out, and never two reconciles of a key at once.
 //!
-//! The engine executes the actions and reports their results to the manager.
+//! The engine executes the actions and reports their results to the manager. A lasting refusal gets an Event, and the key is retried.
 //!
 //! A controller that panics on one object loses that object and nothing else. The object gets an Event, and the controller tries again
 //! as after a failure, with a back-off. State stays sound, because a reconcile changes only its controller's state for that key, which
 //! the manager drops ([`Controller::forget`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use coracle_api::{GroupResource, Object, ObjectKey, Reason, Response, Status};
+use coracle_api::resources::EVENTS;
+use coracle_api::{GroupResource, Object, ObjectKey, Response};
 use coracle_base::{Instant, Now, caught};
 use coracle_store::{Change, Sweep, View};
 
 use crate::controller::OnUpdate;
 use crate::queue::{Queue, Slot};
-use crate::{Action, Context, Controller, EventRecord, EventType, Failure, PodIndex, Verb, Watch};
+use crate::{
+    Action, ActionResult, Context, Controller, EventRecord, EventType, Failure, PodIndex, Refusals, Verb, Watch,
+};
 
 /// How many actions of one key are taken at a time: a step that turns them into requests stays under a millisecond.
 pub(crate) const ACTIONS_MAX: usize = 100;
 /// How many objects of a resync are looked at in one call, for the same reason.
 const OBJECTS_PER_SLICE: usize = 256;
+/// The longest back-off of a key that has other work besides its refused actions.
+const BUSY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The name of one reconcile's actions until they are settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +39,7 @@ pub struct Work {
     pub id: WorkId,
     /// The controller's name: the user is `system:controller:<name>`.
     pub controller: &'static str,
-    /// The actions, in order; never empty.
+    /// The actions, for an [`crate::Execution`]; never empty.
     pub actions: Vec<Action>,
 }
 
@@ -59,10 +65,14 @@ pub struct Manager {
     in_flight: BTreeMap<WorkId, InFlight>,
     /// Keys whose actions are not settled, and whether they changed meanwhile.
     busy: BTreeMap<Slot, bool>,
+    /// The refusals of each key, until it has nothing left to do.
+    refusals: BTreeMap<Slot, Refusals>,
+    /// Lasting refusals, which [`Self::next`] turns into Events.
+    unreported: Vec<(Slot, Failure)>,
     next_id: u64,
     /// Objects that a watch (its place in `watches`) panicked on: the watch is asked about them again.
     unheard: Queue,
-    /// Events about panics, which go out with the next work. They settle nothing.
+    /// Events about panics and refusals, which go out with the next work. They settle nothing.
     faults: Vec<Work>,
     /// The latest time that the manager was told.
     now: Instant,
@@ -85,6 +95,8 @@ impl Manager {
             queue: Queue::default(),
             in_flight: BTreeMap::new(),
             busy: BTreeMap::new(),
+            refusals: BTreeMap::new(),
+            unreported: Vec::new(),
             next_id: 0,
             unheard: Queue::default(),
             faults: Vec::new(),
@@ -156,6 +168,9 @@ impl Manager {
         }
         self.sweep(view);
         self.ask_again(view, budget);
+        for (slot, failure) in std::mem::take(&mut self.unreported) {
+            self.report(view, &slot, &failure);
+        }
         let mut works = Vec::new();
         for _ in 0..budget {
             let Some(slot) = self.queue.pop(now.mono) else { break };
@@ -180,34 +195,42 @@ impl Manager {
     }
 
     /// The actions of `id` came to these results, in their order. An id of before a [`Self::resync`] of another leader is ignored.
-    pub fn settled(&mut self, now: Now, id: WorkId, results: Vec<Result<(), Status>>) {
+    pub fn settled(&mut self, now: Now, id: WorkId, results: Vec<ActionResult>) {
         self.now = now.mono;
         let Some(InFlight { slot, attempts, cut }) = self.in_flight.remove(&id) else { return };
         let changed = self.busy.remove(&slot).unwrap_or(false);
-        let failures: Vec<Failure> = attempts
-            .into_iter()
-            .zip(results)
-            .filter_map(|((verb, target), result)| Some(Failure { verb, target, status: result.err()? }))
-            .filter(|failure| !is_harmless(failure))
-            .collect();
+        let (mut written, mut failures) = (Vec::new(), Vec::new());
+        for ((verb, target), result) in attempts.into_iter().zip(results).filter(|((verb, _), _)| verb.is_write()) {
+            match result {
+                Some(Ok(())) => written.push(target),
+                Some(Err(status)) => failures.push(Failure { verb, target, status }),
+                None => {}
+            }
+        }
         if failures.is_empty() {
+            if let Some(refusals) = self.refusals.get_mut(&slot) {
+                refusals.note(&written, failures);
+            }
             self.queue.forget_failures(&slot);
             if changed || cut {
                 self.queue.add(slot);
             }
-        } else {
-            let controller = &mut self.controllers[slot.0];
-            if let Err(panic) = caught(|| controller.refused(&slot.1, &failures)) {
-                controller.forget(&slot.1);
-                tracing::error!(controller = controller.name(), key = %slot.1, panic, "a controller panicked on a refusal");
-            }
-            self.queue.add_after_failure(slot, now.mono);
+            return;
         }
+        // One Event stands for all refusals of a verb on a resource.
+        let mut kinds = BTreeSet::new();
+        let news = failures.iter().filter(|one| one.is_lasting() && kinds.insert((one.verb, &one.target.resource)));
+        self.unreported.extend(news.map(|failure| (slot.clone(), failure.clone())));
+        // A newly refused object goes last next time, which may make room for another.
+        if self.refusals.entry(slot.clone()).or_default().note(&written, failures) || changed {
+            self.queue.add_at(slot.clone(), now.mono + BUSY_BACKOFF_MAX);
+        }
+        self.queue.add_after_failure(slot, now.mono);
     }
 
     /// When [`Self::next`] has something to do: the origin means at once.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        if self.is_resyncing() || !self.faults.is_empty() {
+        if self.is_resyncing() || !self.faults.is_empty() || !self.unreported.is_empty() {
             return Some(Instant::ZERO);
         }
         [self.queue.next_wakeup(), self.unheard.next_wakeup()].into_iter().flatten().min()
@@ -297,6 +320,25 @@ impl Manager {
         self.faults.push(Work { id, controller: name, actions: vec![Action::Event(event)] });
     }
 
+    /// Tells of a refusal by an Event on the reconciled object, or else in the log.
+    fn report(&mut self, view: &View, (index, key): &Slot, failure: &Failure) {
+        let controller = &self.controllers[*index];
+        let name = controller.name();
+        // An Event about an Event that cannot be deleted would get Events of its own.
+        let object = view.object(key).filter(|_| key.resource != EVENTS);
+        match caught(|| controller.report(object?, failure)) {
+            Ok(Some(event)) => {
+                let id = self.new_id();
+                self.faults.push(Work { id, controller: name, actions: vec![event] });
+            }
+            Ok(None) if failure.status.code == 409 => {}
+            Ok(None) => {
+                tracing::warn!(controller = name, %key, why = failure.describe().1, "the API server refused a write");
+            }
+            Err(panic) => self.say_panicked(view, *index, key, &panic),
+        }
+    }
+
     fn new_id(&mut self) -> WorkId {
         self.next_id += 1;
         WorkId(self.next_id - 1)
@@ -304,7 +346,9 @@ impl Manager {
 
     fn reconcile(&mut self, view: &View, now: Now, slot: Slot) -> Option<Work> {
         let controller = &mut self.controllers[slot.0];
-        let mut outcome = match caught(|| controller.reconcile(Context { view, pods: &self.pods, now }, &slot.1)) {
+        let mut refusals = self.refusals.remove(&slot).unwrap_or_default();
+        let context = Context { view, pods: &self.pods, now, refusals: &refusals };
+        let mut outcome = match caught(|| controller.reconcile(context, &slot.1)) {
             Ok(outcome) => outcome,
             Err(panic) => {
                 controller.forget(&slot.1);
@@ -324,7 +368,13 @@ impl Manager {
             return None;
         }
         let cut = outcome.actions.len() > ACTIONS_MAX;
-        outcome.actions.truncate(ACTIONS_MAX);
+        if cut {
+            outcome.actions = refusals.cut(outcome.actions);
+        }
+        refusals.prune(view);
+        if !refusals.is_empty() {
+            self.refusals.insert(slot.clone(), refusals);
+        }
         let attempts = outcome.actions.iter().map(|action| (action.verb(), action.target().clone())).collect();
         let name = controller.name();
         let id = self.new_id();
@@ -334,15 +384,6 @@ impl Manager {
         self.busy.insert(slot.clone(), false);
         self.in_flight.insert(id, InFlight { slot, attempts, cut });
         Some(Work { id, controller: name, actions: outcome.actions })
-    }
-}
-
-/// Refusals that mean the world is already as wanted, or that are not worth another try.
-fn is_harmless(failure: &Failure) -> bool {
-    match failure.verb {
-        Verb::Event | Verb::Get => true,
-        Verb::Delete => failure.status.reason == Some(Reason::NotFound),
-        Verb::Create | Verb::Update | Verb::Patch | Verb::Bind => false,
     }
 }
 

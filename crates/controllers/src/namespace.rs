@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::object::{condition_status, delete, list, patch_status, read, set_condition};
 use crate::workload::REST_PER_POD;
-use crate::{Action, Context, Controller, Outcome, Watch, aggregated};
+use crate::{Action, Context, Controller, Outcome, Refusals, Watch, aggregated};
 
 /// How many objects are deleted at once; the manager takes no more.
 const BATCH_MAX: usize = 100;
@@ -42,21 +42,23 @@ impl Controller for NamespaceController {
             let phase = json!({"phase": "Terminating"});
             return patch_status(&object, &value, phase).into_iter().collect::<Vec<_>>().into();
         }
-        let content = Content::of(context.view, &key.name);
+        let content = Content::of(context.view, &key.name, context.refusals);
         if content.is_empty() {
             let is_swept = condition_status(list(&value["status"]["conditions"]), CONTENT_REMAINING) == "False"
                 || aggregated::servers(context.view).next().is_none();
             return Vec::from_iter(is_swept.then(|| finalize(&object))).into();
         }
-        let deletions = content.deletions();
-        if !deletions.is_empty() {
-            return deletions.into();
+        let batch = context.refusals.pick(&content.standing, BATCH_MAX, |object| object.key());
+        let deletions = batch.iter().map(|object| delete(object, Some("Background")));
+        if content.untried > 0 {
+            return deletions.collect::<Vec<_>>().into();
         }
         let mut conditions = list(&value["status"]["conditions"]).to_vec();
         for (r#type, status, reason, message) in content.conditions() {
             set_condition(&mut conditions, r#type, status, reason, &message, context.now.wall);
         }
-        let actions = Vec::from_iter(patch_status(&object, &value, json!({"conditions": conditions})));
+        let status = patch_status(&object, &value, json!({"conditions": conditions}));
+        let actions = status.into_iter().chain(deletions).collect();
         // Each object that goes wakes the namespace, and this look read all that remain.
         let rest = REST_PER_POD * content.counts.values().sum::<usize>().saturating_sub(BATCH_MAX) as u32;
         Outcome { actions, requeue_after: None, rest }
@@ -91,19 +93,23 @@ fn finalize(namespace: &Object) -> Action {
     Action::Update { key: namespace.key().clone(), subresource: Some("finalize"), object }
 }
 
-/// The contents of a namespace, with a bounded list of objects to delete.
-#[derive(Debug)]
+/// The contents of a namespace, with the next objects to delete.
+#[derive(Debug, Default)]
 struct Content {
     counts: BTreeMap<GroupResource, usize>,
     /// Finalizers, and how many objects wait for each.
     finalizers: BTreeMap<String, usize>,
     /// Objects that are not being deleted yet, pods before all others.
     standing: Vec<Arc<Object>>,
+    /// How many of them have no refusal. The list ends after a batch of these.
+    untried: usize,
+    /// For each resource, why the API server refuses to delete its first refused object.
+    errors: BTreeMap<GroupResource, String>,
 }
 
 impl Content {
-    fn of(view: &View, namespace: &str) -> Self {
-        let mut content = Self { counts: BTreeMap::new(), finalizers: BTreeMap::new(), standing: Vec::new() };
+    fn of(view: &View, namespace: &str, refusals: &Refusals) -> Self {
+        let mut content = Self::default();
         let mut resources = view.resources();
         // No request can delete the objects of a definition that was removed by force, so they hold no namespace.
         let registry = view.registry();
@@ -117,7 +123,7 @@ impl Content {
             }
             // The API does not serve these: the leader removes them itself.
             if resource != KEY_VALUES {
-                content.add(view.list(&resource, Some(namespace)));
+                content.add(view.list(&resource, Some(namespace)), refusals);
             }
             let only_pods_for_now = resource == PODS;
             content.counts.insert(resource, count);
@@ -128,11 +134,15 @@ impl Content {
         content
     }
 
-    fn add<'a>(&mut self, objects: impl Iterator<Item = &'a Arc<Object>>) {
+    fn add<'a>(&mut self, objects: impl Iterator<Item = &'a Arc<Object>>, refusals: &Refusals) {
         for object in objects {
             if object.metadata().deletion_timestamp.is_none() {
                 self.standing.push(Arc::clone(object));
-                if self.standing.len() >= BATCH_MAX {
+                match refusals.message(object.key()) {
+                    Some(why) => _ = self.errors.entry(object.key().resource.clone()).or_insert_with(|| why.to_owned()),
+                    None => self.untried += 1,
+                }
+                if self.untried >= BATCH_MAX {
                     return;
                 }
             }
@@ -144,10 +154,6 @@ impl Content {
 
     fn is_empty(&self) -> bool {
         self.counts.is_empty()
-    }
-
-    fn deletions(&self) -> Vec<Action> {
-        self.standing.iter().take(BATCH_MAX).map(|object| delete(object, Some("Background"))).collect()
     }
 
     /// The conditions of a namespace that waits: type, status, reason and message.
@@ -162,6 +168,7 @@ impl Content {
             .iter()
             .map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"))
             .collect();
+        let errors: Vec<&str> = self.errors.values().map(String::as_str).collect();
         vec![
             (
                 "NamespaceDeletionDiscoveryFailure",
@@ -175,12 +182,18 @@ impl Content {
                 "ParsedGroupVersions",
                 "All legacy kube types successfully parsed".into(),
             ),
-            (
-                "NamespaceDeletionContentFailure",
-                "False",
-                "ContentDeleted",
-                "All content successfully deleted, may be waiting on finalization".into(),
-            ),
+            if errors.is_empty() {
+                (
+                    "NamespaceDeletionContentFailure",
+                    "False",
+                    "ContentDeleted",
+                    "All content successfully deleted, may be waiting on finalization".into(),
+                )
+            } else {
+                let message =
+                    format!("Failed to delete all resource types, {} remaining: {}", errors.len(), errors.join(", "));
+                ("NamespaceDeletionContentFailure", "True", "ContentDeletionFailed", message)
+            },
             (
                 "NamespaceContentRemaining",
                 "True",

@@ -131,9 +131,8 @@ impl Controller for NodeLifecycleController {
         if silence >= grace
             && let Some(action) = mark_unknown(context, object, &value, never_reported)
         {
-            actions.push(action);
             let message = format!("Node {name} status is now: NodeNotReady");
-            actions.push(node_event(object, EventType::Normal, "NodeNotReady", message));
+            actions.extend(action.then(node_event(object, EventType::Normal, "NodeNotReady", message)));
             // Taints follow the condition, at the next look.
             return actions.into();
         }
@@ -337,7 +336,7 @@ fn taints(context: Context<'_>, node: &Value, evict: bool) -> Option<Value> {
 fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
     let pods = context.view.by_attribute(&PODS, "spec.nodeName", node).into_iter().flatten();
     let mut actions = Vec::new();
-    for object in pods.filter(|object| is_ready(context, object)).take(PODS_MAX) {
+    for object in context.refusals.pick(pods.filter(|object| is_ready(context, object)), PODS_MAX, |pod| pod.key()) {
         let Some(value) = value_of(context.view, object) else { continue };
         let mut conditions = list(&value["status"]["conditions"]).to_vec();
         for ready in conditions.iter_mut().filter(|condition| condition["type"] == "Ready") {
@@ -347,7 +346,7 @@ fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
         let uid = object.metadata().uid.as_ref();
         actions.extend(patch_status(object, &value, json!({ "conditions": conditions })));
         let event = EventRecord::new(object.key(), uid, EventType::Warning, "NodeNotReady", "Node is not ready");
-        actions.push(Action::Event(event));
+        actions.push(Action::Event(event).after([object.key().clone()]));
     }
     actions
 }

@@ -16,8 +16,8 @@ use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::object::{condition_status, list, read};
-use crate::{Action, Context, Controller, Outcome, Verb, Watch};
+use crate::object::{condition_status, list, read, warning};
+use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
@@ -64,6 +64,18 @@ impl Controller for PersistentVolumeController {
             self.reported.insert(key.clone(), actions.clone());
         }
         if before.as_ref() == Some(&actions) { Outcome::default() } else { actions.into() }
+    }
+
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        let (ObjectKey { namespace, name, .. }, why) = (object.key(), &failure.status.message);
+        match failure.verb {
+            Verb::Create => {
+                let message = format!("Error creating provisioned PV object for claim {namespace}/{name}: {why}");
+                Some(warning(object, "ProvisioningFailed", message))
+            }
+            Verb::Delete => Some(warning(object, "VolumeFailedDelete", why)),
+            _ => failure.warning(object),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::node::node_key;
 use crate::object::{list, patch, patch_status, set_condition, value_of};
 use crate::pod::PodEntry;
-use crate::{Action, Context, Controller, Outcome, Watch};
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// How many ended pods are kept: Kubernetes' `--terminated-pod-gc-threshold`.
 const TERMINATED_MAX: usize = 12_500;
@@ -111,6 +111,11 @@ impl Controller for PodGarbageCollector {
         fail_and_force(context, entry).into()
     }
 
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        // The surplus has nothing to do with the pod whose reconcile found it.
+        failure.warning(object).filter(|_| failure.target == *object.key())
+    }
+
     fn forget(&mut self, key: &ObjectKey) {
         self.forget_ended(key);
     }
@@ -149,7 +154,7 @@ fn fail_and_force(context: Context<'_>, entry: &PodEntry) -> Vec<Action> {
         set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByPodGC", message, context.now.wall);
         actions.extend(patch_status(&entry.object, &value, json!({"phase": "Failed", "conditions": conditions})));
     }
-    actions.push(force(entry.object.key(), Some(&entry.object)));
+    actions.push(force(entry.object.key(), Some(&entry.object)).after([entry.object.key().clone()]));
     actions
 }
 

@@ -13,7 +13,7 @@ use crate::manager::ACTIONS_MAX;
 use crate::object::{number, read};
 use crate::pod::PodEntry;
 use crate::workload::{Batches, Hold, REST_PER_POD, Workload, owners_of};
-use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
+use crate::{Action, Context, Controller, EventType, Outcome, Watch};
 
 mod status;
 mod surplus;
@@ -84,7 +84,7 @@ impl Controller for ReplicaSetController {
         if !actions.is_empty() {
             return actions.into();
         }
-        progress.batches.report(context.view, &set, &mut actions);
+        progress.batches.report(context, &set, &mut actions);
         let cohorts = context.pods.controlled_by(&object);
         let failed: Vec<PodEntry> = cohorts.into_iter().flat_map(|(_, cohort)| cohort.failed()).cloned().collect();
         let held = progress.hold.note(context.now, &object, &failed);
@@ -99,28 +99,17 @@ impl Controller for ReplicaSetController {
         let before_scaling = actions.len();
         let scaled = object.metadata().deletion_timestamp.is_none()
             && scale(&set, context, &counts, held.is_some(), progress, &mut self.rng, &mut actions);
-        let status = status::of(context, &object, &value, &counts, progress.batches.failure.as_ref());
+        let status = status::of(context, &object, &value, &counts);
         let requeue_after = [counts.next, held].into_iter().flatten().min();
         // A full batch and its Events leave no room for a status behind them.
         let is_overdue = actions.len() >= ACTIONS_MAX && context.now.mono >= progress.status_due;
-        // A refused action ends the list, so the condition about a lasting refusal goes before the next attempt.
-        let place = if is_overdue || progress.batches.failure.is_some() { before_scaling } else { actions.len() };
+        let place = if is_overdue { before_scaling } else { actions.len() };
         if place < ACTIONS_MAX {
             progress.status_due = context.now.mono + STATUS_LAG_MAX;
         }
         actions.splice(place..place, status);
         let rest = if scaled { Duration::ZERO } else { STATUS_LAG_MAX.min(REST_PER_POD * counts.all as u32) };
         Outcome { actions, requeue_after, rest }
-    }
-
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        if let Some(progress) = self.progress.get_mut(key) {
-            if progress.batches.failure.is_some() && failures.iter().any(|failure| failure.target == *key) {
-                // The pods behind the refused status were not attempted. They go first next time.
-                progress.batches = Batches::default();
-            }
-            progress.batches.refused(failures);
-        }
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -141,12 +130,11 @@ fn scale(
     let wanted = usize::try_from(number(&set.value["spec"]["replicas"], 1)).unwrap_or(0);
     if counts.active == wanted {
         batches.start_over();
-        batches.failure = None;
         return false;
     }
     if counts.active > wanted {
         let surplus = ranking.take(context, set, counts, counts.active - wanted);
-        batches.delete(&surplus, actions);
+        batches.delete(&surplus, context.refusals, actions);
         return true;
     }
     if !is_held {

@@ -31,7 +31,7 @@ impl Controller for ResourceQuotaController {
         vec![Watch::own(RESOURCE_QUOTAS), Watch::every(quotas_of)]
     }
 
-    fn reconcile(&mut self, Context { view, pods, now }: Context<'_>, key: &ObjectKey) -> Outcome {
+    fn reconcile(&mut self, Context { view, pods, now, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some(((object, value), quota)) = read(view, key).zip(view.typed::<Quota>(key)) else {
             return Outcome::default();
         };

@@ -10,8 +10,8 @@ use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{list, patch_status, read, text, value_of};
-use crate::{Context, Controller, Outcome, Watch};
+use crate::object::{list, patch_status, read, text, value_of, warning};
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// A node with this label is behind no load balancer.
@@ -69,6 +69,12 @@ impl Controller for ServiceLoadBalancerController {
             actions.extend(patch_status(&object, &value, json!({ "loadBalancer": wanted })));
         }
         Outcome { actions, ..Outcome::default() }
+    }
+
+    fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
+        let why = &failure.status.message;
+        let message = format!("Error syncing load balancer: failed to update load balancer status: {why}");
+        Some(warning(service, "SyncLoadBalancerFailed", message))
     }
 }
 

@@ -16,11 +16,11 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::manager::ACTIONS_MAX;
-use crate::object::{controller_key, count, label, number, patch};
+use crate::object::{controller_key, count, label, number, patch, warning};
 use crate::pod::PodEntry;
 use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
-use crate::workload::{Batches, Revision, owners_of};
-use crate::{Action, Context, Controller, EventType, Failure, Outcome, Watch};
+use crate::workload::{BATCH_MAX, Batches, Revision, owners_of};
+use crate::{Action, Context, Controller, EventType, Failure, Outcome, Verb, Watch};
 
 const NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
@@ -55,16 +55,30 @@ impl Controller for StatefulSetController {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         self.0.reconcile(&KIND, context, key, |round, batches, actions| {
             let set = Ordinals::of(round);
-            // A claim gets its owner before its pod goes. A full list pushes the deletions into the next reconcile.
-            actions.extend(set.retain_claims().chain(set.restore_labels()).take(ACTIONS_MAX));
-            batches.delete(&set.to_delete(), actions);
+            let updates = set.retain_claims().chain(set.restore_labels());
+            actions.extend(context.refusals.pick(updates, BATCH_MAX, Action::target));
+            batches.delete(&set.to_delete(), context.refusals, actions);
             set.create(batches, actions);
             set.status()
         })
     }
 
-    fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        self.0.refused(key, failures);
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        let (set, target) = (&object.key().name, &failure.target);
+        let subject = match split(target) {
+            Some(_) if target.resource == PODS => format!("Pod {}", target.name),
+            Some((_, ordinal)) if target.resource == PERSISTENT_VOLUME_CLAIMS => {
+                format!("Claim {} for Pod {set}-{ordinal}", target.name)
+            }
+            _ => return failure.warning(object),
+        };
+        let verb = match failure.verb {
+            Verb::Create => "create",
+            Verb::Delete => "delete",
+            _ => "update",
+        };
+        let message = format!("{verb} {subject} in StatefulSet {set} failed error: {}", failure.status.message);
+        Some(warning(object, failure.describe().0, message))
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -150,7 +164,10 @@ impl<'a> Ordinals<'a> {
             Vec::from_iter(self.next_to_update())
         };
         let pods = ordinals.iter().rev().map(|ordinal| self.pods[ordinal]).filter(|entry| entry.is_active());
-        self.round.ended.iter().chain(pods).cloned().collect()
+        // A claim gets its owner before its pod goes. The write to the claim wakes the set again.
+        let may_go =
+            |entry: &&PodEntry| split(entry.object.key()).is_none_or(|(_, ordinal)| self.has_right_owners(ordinal));
+        self.round.ended.iter().chain(pods).filter(may_go).cloned().collect()
     }
 
     /// The highest outdated pod, once all pods above it are available. Both management policies update one pod at a time.
@@ -189,8 +206,17 @@ impl<'a> Ordinals<'a> {
             (entry.is_active() && entry.pod.spec.node_name.is_empty()).then_some(*ordinal)
         });
         let new = creations.iter().filter_map(|action| Some(split(action.target())?.1));
-        actions.extend(unplaced.chain(new).flat_map(|ordinal| self.missing_claims(ordinal)).take(ACTIONS_MAX));
-        actions.extend(creations);
+        let claims = unplaced.chain(new).flat_map(|ordinal| self.missing_claims(ordinal));
+        let claims: Vec<Action> = claims.take(ACTIONS_MAX).collect();
+        // A full list may lack some claims of the new pods.
+        if claims.len() == ACTIONS_MAX {
+            creations.clear();
+        }
+        actions.extend(claims);
+        actions.extend(creations.into_iter().filter_map(|pod| {
+            let (_, ordinal) = split(pod.target())?;
+            Some(pod.after(self.claims(ordinal).map(|(_, claim)| claim)))
+        }));
     }
 
     /// Why the pod of an ordinal cannot be created now.

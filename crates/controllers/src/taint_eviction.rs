@@ -120,7 +120,8 @@ fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
         set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByTaintManager", message, context.now.wall);
         actions.extend(patch_status(pod, &value, json!({ "conditions": conditions })));
     }
-    actions.push(delete(pod, None));
+    // A Job's failure policy reads the condition of a deleted pod.
+    actions.push(delete(pod, None).after([pod.key().clone()]));
     actions
 }
 

@@ -2,22 +2,25 @@
 //!
 //! A fixture is a line an object: `kind/name` and then `path=value` pairs, where `label`s, owners and readiness have short forms.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use coracle_api::registry::Registry;
 use coracle_api::resources as r;
-use coracle_api::{Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Revision, Status, canonical_json};
+use coracle_api::{
+    Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Response, Revision, Status, canonical_json, storage,
+};
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_store::{Change, Entry, Store, StoreOptions, Transaction, View, Write as StoreWrite};
 use serde_json::{Value, json};
 
-use crate::{Action, Context, Controller, Manager, Patch, PodIndex};
+use crate::{Action, ActionResult, Context, Controller, Execution, Manager, Patch, PodIndex, Refusals, Work};
 
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
 
-const KINDS: [(&str, GroupResource, Gvk); 23] = [
+const KINDS: [(&str, GroupResource, Gvk); 30] = [
     ("apiservice", r::API_SERVICES, r::API_SERVICE),
     ("clusterrole", r::CLUSTER_ROLES, r::CLUSTER_ROLE),
     ("cm", r::CONFIG_MAPS, r::CONFIG_MAP),
@@ -39,6 +42,13 @@ const KINDS: [(&str, GroupResource, Gvk); 23] = [
     ("csr", r::CERTIFICATE_SIGNING_REQUESTS, r::CERTIFICATE_SIGNING_REQUEST),
     ("pvc", r::PERSISTENT_VOLUME_CLAIMS, r::PERSISTENT_VOLUME_CLAIM),
     ("vac", r::VOLUME_ATTRIBUTES_CLASSES, r::VOLUME_ATTRIBUTES_CLASS),
+    ("pv", r::PERSISTENT_VOLUMES, r::PERSISTENT_VOLUME),
+    ("class", r::STORAGE_CLASSES, r::STORAGE_CLASS),
+    ("rc", r::REPLICATION_CONTROLLERS, r::REPLICATION_CONTROLLER),
+    ("pdb", r::POD_DISRUPTION_BUDGETS, r::POD_DISRUPTION_BUDGET),
+    ("quota", r::RESOURCE_QUOTAS, r::RESOURCE_QUOTA),
+    ("policy", r::VALIDATING_ADMISSION_POLICIES, r::VALIDATING_ADMISSION_POLICY),
+    ("event", r::EVENTS, r::EVENT),
     ("crd", r::CUSTOM_RESOURCE_DEFINITIONS, r::CUSTOM_RESOURCE_DEFINITION),
     ("widget", GroupResource::builtin("example.com", "widgets"), Gvk::builtin("example.com", "v1", "Widget")),
 ];
@@ -50,8 +60,10 @@ pub(crate) struct World {
     uids: u64,
     /// The executed actions, a line each.
     pub(crate) log: String,
-    /// Creates of this resource are refused with this message.
-    pub(crate) refuse: Option<(GroupResource, &'static str)>,
+    /// The [`summary`] of each action that succeeded.
+    pub(crate) done: BTreeSet<String>,
+    /// The actions whose [`summary`] begins with the first text are refused, with the second as the message.
+    pub(crate) refuse: Option<(String, &'static str)>,
 }
 
 impl World {
@@ -59,7 +71,7 @@ impl World {
     pub(crate) fn new(fixture: &str) -> Self {
         let now = Now { mono: Instant::ZERO, wall: Timestamp::parse("2026-11-22T10:00:00Z").unwrap() };
         let store = Store::new(StoreOptions::default());
-        let mut world = Self { store, now, uids: 0, log: String::new(), refuse: None };
+        let mut world = Self { store, now, uids: 0, log: String::new(), done: BTreeSet::new(), refuse: None };
         for line in fixture.lines().map(str::trim).filter(|line| !line.is_empty()) {
             world.apply_line(line);
         }
@@ -97,7 +109,7 @@ impl World {
             "template": {"metadata": {"labels": {"app": name}}, "spec": {"containers": [{"name": "c", "image": "v1"}]}},
         });
         match &*key.resource.resource {
-            "replicasets" | "deployments" | "jobs" | "statefulsets" | "daemonsets" => {
+            "replicasets" | "replicationcontrollers" | "deployments" | "jobs" | "statefulsets" | "daemonsets" => {
                 value["metadata"]["labels"] = json!({"app": name});
                 value["spec"] = workload;
             }
@@ -173,6 +185,13 @@ impl World {
         attributes.insert("spec.nodeName".into(), value["spec"]["nodeName"].as_str().unwrap_or_default().into());
         attributes.insert("spec.type".into(), text(&value["spec"]["type"]).into());
         attributes.insert("status.phase".into(), text(&value["status"]["phase"]).into());
+        let volumes = crate::object::list(&value["spec"]["volumes"]);
+        let claims: Vec<String> = volumes.iter().filter_map(|volume| storage::claim_name(&key.name, volume)).collect();
+        attributes.insert(storage::attribute::CLAIMS.into(), claims.join(",").as_str().into());
+        if let Some(claim) = value["spec"].get("claimRef") {
+            let claim = format!("{}/{}", text(&claim["namespace"]), text(&claim["name"]));
+            attributes.insert(storage::attribute::CLAIM.into(), claim.as_str().into());
+        }
         if let Some(map) = value.as_object_mut() {
             for field in ["kind", "apiVersion"] {
                 map.remove(field);
@@ -232,14 +251,25 @@ impl World {
         Ok(())
     }
 
-    /// Carries an action out.
+    /// Carries a reconcile's actions out by the leader's rule.
+    pub(crate) fn execute(&mut self, actions: Vec<Action>) -> Vec<ActionResult> {
+        let mut execution = Execution::new(actions);
+        while let Some((index, action)) = execution.next_ready() {
+            execution.answered(index, self.act(&action));
+        }
+        assert!(execution.is_settled());
+        execution.into_results()
+    }
+
+    /// Carries one action out.
     pub(crate) fn act(&mut self, action: &Action) -> Result<(), Status> {
         writeln!(self.log, "{}", describe(action)).unwrap();
+        let summary = summary(action);
+        if let Some((_, message)) = self.refuse.as_ref().filter(|(start, _)| summary.starts_with(start)) {
+            return Err(Status::failure(403, Some(Reason::Forbidden), *message));
+        }
         match action {
             Action::Create { key, object } => {
-                if let Some((_, message)) = self.refuse.as_ref().filter(|(resource, _)| *resource == key.resource) {
-                    return Err(Status::failure(403, Some(Reason::Forbidden), *message));
-                }
                 if self.view().object(key).is_some() {
                     return Err(Status::already_exists(&key.resource, &key.name));
                 }
@@ -283,7 +313,9 @@ impl World {
                 self.delete(key, *propagation)?;
             }
             Action::Bind { .. } | Action::Get { .. } | Action::Event(_) => {}
+            Action::After { action, .. } => return self.act(action),
         }
+        self.done.insert(summary);
         Ok(())
     }
 
@@ -366,7 +398,25 @@ pub(crate) fn describe(action: &Action) -> String {
         Action::Get { path, .. } => format!("get {path}"),
         Action::Bind { node, .. } => format!("bind {name} {node}"),
         Action::Event(event) => format!("event {name} {} {} {}", event.event_type, event.reason, event.message),
+        Action::After { action, .. } => describe(action),
     }
+}
+
+/// The verb and the object of an action, as in `delete Job/a`, or an Event's reason. `*` replaces the generated end of a name.
+pub(crate) fn summary(action: &Action) -> String {
+    if let Action::Event(event) = action {
+        return format!("event {}", event.reason);
+    }
+    let (line, target) = (describe(action), action.target());
+    let kind =
+        KINDS.into_iter().find(|(_, resource, _)| *resource == target.resource).expect("a kind of the table").2.kind;
+    let is_generated = |(_, end): &(&str, &str)| end.len() >= 5 && end.chars().all(char::is_alphanumeric);
+    let name = target
+        .name
+        .rsplit_once('-')
+        .filter(is_generated)
+        .map_or_else(|| target.name.to_string(), |(start, _)| format!("{start}-*"));
+    format!("{} {kind}/{name}", line.split(' ').next().unwrap())
 }
 
 /// Reconciles one key until nothing is left to do, and compares the actions.
@@ -383,13 +433,16 @@ pub(crate) fn run(controller: &mut dyn Controller, key: &str, world: &mut World)
     let key = key_of(key);
     for round in 0..ROUNDS_MAX {
         let view = world.view();
-        let outcome = controller.reconcile(Context { view: &view, pods: &PodIndex::of(&view), now: world.now }, &key);
+        let outcome = controller.reconcile(
+            Context { view: &view, pods: &PodIndex::of(&view), now: world.now, refusals: &Refusals::default() },
+            &key,
+        );
         if outcome.actions.is_empty() {
             return;
         }
         writeln!(world.log, "# round {round}").unwrap();
-        for action in &outcome.actions {
-            world.act(action).unwrap();
+        for result in world.execute(outcome.actions) {
+            assert_eq!(result, Some(Ok(())));
         }
     }
     panic!("no end in sight:\n{}", world.log);
@@ -429,13 +482,26 @@ impl Harness {
             }
             let view = self.world.view();
             for work in self.manager.next(&view, self.world.now, 64) {
-                self.works += 1;
-                let results = work.actions.iter().map(|action| self.world.act(action)).collect();
-                self.observe();
-                self.manager.settled(self.world.now, work.id, results);
+                self.execute(work);
             }
         }
         panic!("no end in sight:\n{}", self.world.log);
+    }
+
+    /// Carries a work out and settles it. A read finds no metrics.
+    pub(crate) fn execute(&mut self, work: Work) {
+        self.works += 1;
+        let results = self.world.execute(work.actions);
+        for (index, result) in results.iter().enumerate() {
+            let refusal = result.clone().and_then(Result::err);
+            self.manager.answered(
+                work.id,
+                index,
+                &refusal.map_or_else(|| Response::json(200, b"{}".as_slice()), Response::from),
+            );
+        }
+        self.observe();
+        self.manager.settled(self.world.now, work.id, results);
     }
 
     /// Lets time pass, stopping at every timer.
@@ -465,7 +531,9 @@ impl Harness {
     pub(crate) fn roll_out(&mut self) {
         self.change("");
         for _ in 0..ROUNDS_MAX {
-            let mut pods = self.world.names(&r::PODS).into_iter().map(|name| format!("pod/{name}"));
+            let view = self.world.view();
+            let mut pods =
+                view.list(&r::PODS, None).map(|pod| format!("pod/{}/{}", pod.key().namespace, pod.key().name));
             let Some(new) = pods.find(|pod| self.world.field(pod, "status.phase") == "null") else { return };
             self.change(&format!("{new} ready=true"));
         }

@@ -27,7 +27,7 @@ use crate::object::{
 };
 use crate::pod::PodEntry;
 use crate::pod_index::members;
-use crate::{Action, EventRecord, EventType, Failure, PodIndex, Verb};
+use crate::{Action, Context, EventRecord, EventType, PodIndex, Refusals, Verb};
 
 /// How many pods are created or deleted at once. With their Events, they fill the actions that the manager takes of a key.
 pub(crate) const BATCH_MAX: usize = 50;
@@ -223,10 +223,6 @@ pub(crate) struct Batches {
     size: usize,
     created: BTreeSet<ObjectKey>,
     deleted: BTreeSet<ObjectKey>,
-    /// The last refusal: `FailedCreate` or `FailedDelete`, and a message.
-    pub(crate) failure: Option<(&'static str, String)>,
-    /// Whether the refusal still needs an Event.
-    failure_is_news: bool,
 }
 
 impl Batches {
@@ -243,15 +239,11 @@ impl Batches {
             self.created.insert(key.clone());
             actions.push(Action::Create { key, object });
         }
-        // After a refusal the size is 1, so a larger batch shows that a creation has succeeded since.
-        if self.size > 1 {
-            self.failure = None;
-        }
     }
 
     /// Deletes the first batch of these pods.
-    pub(crate) fn delete(&mut self, pods: &[PodEntry], actions: &mut Vec<Action>) {
-        for entry in pods.iter().take(BATCH_MAX) {
+    pub(crate) fn delete(&mut self, pods: &[PodEntry], refusals: &Refusals, actions: &mut Vec<Action>) {
+        for entry in refusals.pick(pods, BATCH_MAX, |entry| entry.object.key()) {
             self.deleted.insert(entry.object.key().clone());
             actions.push(delete(&entry.object, None));
         }
@@ -262,38 +254,22 @@ impl Batches {
         self.size = 0;
     }
 
-    /// Notes the creations and deletions that the API server refused.
-    pub(crate) fn refused(&mut self, failures: &[Failure]) {
-        for failure in failures {
-            let (reason, what) = match failure.verb {
-                Verb::Create => ("FailedCreate", "creating"),
-                Verb::Delete => ("FailedDelete", "deleting"),
-                _ => continue,
-            };
+    /// Records the Events of the last batch's successes. A refused creation restarts the slow start.
+    pub(crate) fn report(&mut self, context: Context<'_>, workload: &Workload<'_>, actions: &mut Vec<Action>) {
+        let view = context.view;
+        for failure in context.refusals.last().iter().filter(|failure| failure.verb == Verb::Create) {
             self.created.remove(&failure.target);
-            self.deleted.remove(&failure.target);
             self.start_over();
-            self.failure = Some((reason, format!("Error {what}: {}", failure.status.message)));
-            self.failure_is_news = true;
         }
-    }
-
-    /// Records the Events of the last batch.
-    pub(crate) fn report(&mut self, view: &View, workload: &Workload<'_>, actions: &mut Vec<Action>) {
         for pod in std::mem::take(&mut self.created) {
             if view.object(&pod).is_some() {
                 actions.push(workload.event(EventType::Normal, "SuccessfulCreate", workload.did("Create", &pod)));
             }
         }
         for pod in std::mem::take(&mut self.deleted) {
-            // A deletion behind a refused action was never sent.
             if view.object(&pod).is_none_or(|pod| pod.metadata().deletion_timestamp.is_some()) {
                 actions.push(workload.event(EventType::Normal, "SuccessfulDelete", workload.did("Delete", &pod)));
             }
-        }
-        if let Some((reason, message)) = self.failure.as_ref().filter(|_| self.failure_is_news) {
-            actions.push(workload.event(EventType::Warning, reason, message.clone()));
-            self.failure_is_news = false;
         }
     }
 }

@@ -79,5 +79,6 @@ pub(crate) fn request(registry: &Registry, user: UserInfo, manager: &str, action
             query.into_iter().fold(new(Method::Get, path), |request, (name, value)| request.query(name, value))
         }
         Action::Event(_) => return None,
+        Action::After { .. } => unreachable!("an execution takes the prerequisites off"),
     })
 }

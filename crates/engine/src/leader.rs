@@ -12,10 +12,13 @@ use coracle_api::resources::EVENTS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Instant, Now, Rng, TokenBucket};
-use coracle_controllers::{Action, EventRecord, EventWrite, Manager, Patch, WorkId};
+use coracle_controllers::{
+    Action, ActionResult, EventRecord, EventWrite, Execution, Failure, Manager, Patch, Verb, WorkId,
+};
 use coracle_raft::MemberId;
 use coracle_scheduler::{Decision, Scheduler, SchedulerEvent, SeriesRecorder};
 use coracle_store::{Change, View};
+use serde_json::Value;
 
 use crate::action::{self, ActionId};
 use crate::bootstrap;
@@ -53,21 +56,29 @@ const NOTICE_MILLIS: u64 = 50;
 #[derive(Debug)]
 enum Origin {
     Controller(WorkId),
-    /// With the Events that follow once the decision is carried out, each with the state of the pod that it is about.
-    Scheduler(ObjectKey, Vec<(SchedulerEvent, Revision)>),
+    Scheduler(Box<Scheduled>),
+    /// With the objects that follow this flight's. A cluster counts as started once its Services exist, so the order matters.
+    Bootstrap(VecDeque<Action>),
     /// No component waits for the result.
     Nobody,
 }
 
-/// The actions of one origin in flight. Consecutive actions with the same verb and resource go out together, after the previous run
-/// has settled.
+/// A decision of the scheduler that is being carried out.
+#[derive(Debug)]
+struct Scheduled {
+    decision: Decision,
+    /// The verb and the target of each action.
+    attempts: Vec<(Verb, ObjectKey)>,
+    /// The Events that follow, each with the state of the pod that it is about.
+    events: Vec<(SchedulerEvent, Revision)>,
+}
+
+/// The actions of one origin in flight.
 #[derive(Debug)]
 struct Flight {
     origin: Origin,
     user: &'static str,
-    rest: VecDeque<(usize, Action)>,
-    waiting: usize,
-    results: Vec<Result<(), Status>>,
+    execution: Execution,
     /// The time of the decision. Its Events carry this time, so they sort before the effects of its other actions.
     begun: Now,
 }
@@ -103,6 +114,8 @@ pub(crate) struct Leader {
     flights: BTreeMap<u64, Flight>,
     /// By ids that rise, so the oldest is the first; each with the time at which it is given up.
     awaited: BTreeMap<ActionId, (Instant, Awaited)>,
+    /// The scheduler's decisions that the API server refused, until the next step reports them.
+    refused: Vec<(Decision, Failure)>,
     next_flight: u64,
     next_action: u64,
     /// There may be more to do than the last step's budget allowed.
@@ -135,6 +148,7 @@ impl Leader {
             options,
             flights: BTreeMap::new(),
             awaited: BTreeMap::new(),
+            refused: Vec::new(),
             next_flight: 0,
             next_action: first_action,
             more: true,
@@ -144,7 +158,7 @@ impl Leader {
         leader.manager.resync(view);
         leader.scheduler.resync();
         let missing = bootstrap::missing(view, &leader.options);
-        leader.launch(Origin::Nobody, SERVER, missing, now);
+        leader.bootstrap(missing.into(), now);
         leader
     }
 
@@ -176,8 +190,7 @@ impl Leader {
             Some(Awaited::Action { flight, index }) => {
                 let result = response.failure().map_or(Ok(()), Err);
                 if let Some(flying) = self.flights.get_mut(&flight) {
-                    flying.results[index] = result;
-                    flying.waiting -= 1;
+                    flying.execution.answered(index, result);
                     if let Origin::Controller(work) = flying.origin {
                         self.manager.answered(work, index, response);
                     }
@@ -209,6 +222,9 @@ impl Leader {
         }
         self.expire(now);
         self.more = false;
+        for (decision, failure) in std::mem::take(&mut self.refused) {
+            self.report(&decision, &failure, view, now);
+        }
         if self.awaited.len() < ACTIONS_IN_FLIGHT_MAX {
             let works = self.manager.next(view, now, RECONCILES_PER_STEP);
             self.more |= works.len() == RECONCILES_PER_STEP;
@@ -254,11 +270,6 @@ impl Leader {
 
     fn decide(&mut self, decision: &Decision, view: &View, now: Now) {
         let mut actions = Vec::new();
-        let status = |pod: &ObjectKey, patch| Action::Patch {
-            key: pod.clone(),
-            subresource: Some("status"),
-            patch: Patch::Merge(patch),
-        };
         actions.extend(decision.status_patch(view, now).map(|patch| status(decision.pod(), patch)));
         match decision {
             Decision::Bind { pod, uid, node } => {
@@ -272,12 +283,10 @@ impl Leader {
                 let patches =
                     victims.iter().filter_map(|v| Some(status(&v.pod, Decision::victim_patch(view, v, now)?)));
                 actions.extend(patches);
-                actions.extend(victims.iter().map(|victim| Action::Delete {
-                    key: victim.pod.clone(),
-                    uid: Some(victim.uid.clone()),
-                    revision: None,
-                    propagation: None,
-                    grace_period: None,
+                actions.extend(victims.iter().map(|victim| {
+                    let (key, uid) = (victim.pod.clone(), Some(victim.uid.clone()));
+                    Action::Delete { key, uid, revision: None, propagation: None, grace_period: None }
+                        .after([victim.pod.clone()])
                 }));
             }
         }
@@ -286,51 +295,63 @@ impl Leader {
             (event, revision)
         };
         let events = decision.events().into_iter().map(with_revision).collect();
-        self.launch(Origin::Scheduler(decision.pod().clone(), events), SCHEDULER, actions, now);
+        let attempts = actions.iter().map(|action| (action.verb(), action.target().clone())).collect();
+        let scheduled = Scheduled { decision: decision.clone(), attempts, events };
+        self.launch(Origin::Scheduler(Box::new(scheduled)), SCHEDULER, actions, now);
+    }
+
+    /// Gives the pod the Event and the condition about a refused decision.
+    fn report(&mut self, decision: &Decision, failure: &Failure, view: &View, now: Now) {
+        let Some(pod) = view.object(decision.pod()) else { return };
+        let event = decision.refusal(&failure.status.message);
+        let patch = decision.error_patch(view, &event.message, now).map(|patch| status(decision.pod(), patch));
+        self.launch(Origin::Nobody, SCHEDULER, Vec::from_iter(patch), now);
+        self.record_series(&event, pod.revision(), now, now);
+    }
+
+    /// Creates the first missing objects, as far as they are of one resource.
+    fn bootstrap(&mut self, mut missing: VecDeque<Action>, now: Now) {
+        let Some(resource) = missing.front().map(|first| first.target().resource.clone()) else { return };
+        let count = missing.iter().take_while(|action| action.target().resource == resource).count();
+        let actions = missing.drain(..count).collect();
+        self.launch(Origin::Bootstrap(missing), SERVER, actions, now);
     }
 
     fn launch(&mut self, origin: Origin, user: &'static str, actions: Vec<Action>, now: Now) {
         let id = self.next_flight;
         self.next_flight += 1;
-        let results = actions.iter().map(|_| Ok(())).collect();
-        let rest = actions.into_iter().enumerate().collect();
-        self.flights.insert(id, Flight { origin, user, rest, waiting: 0, results, begun: now });
+        self.flights.insert(id, Flight { origin, user, execution: Execution::new(actions), begun: now });
         self.advance(id, now);
     }
 
-    /// Sends the next run of actions once the one before is settled; ends the flight when there is none, or one failed.
+    /// Sends the actions that are ready, and ends the flight once all are settled.
     fn advance(&mut self, id: u64, now: Now) {
-        loop {
-            let Some(flight) = self.flights.get_mut(&id) else { return };
-            if flight.waiting > 0 {
+        while let Some(flight) = self.flights.get_mut(&id) {
+            let Some((index, action)) = flight.execution.next_ready() else {
+                if flight.execution.is_settled() {
+                    self.land(id, now);
+                }
                 return;
+            };
+            let (user, decided) = (flight.user, flight.begun);
+            if let Action::Event(record) = &action {
+                flight.execution.answered(index, Ok(()));
+                self.record(user, record, decided, now);
+                continue;
             }
-            let failed = !matches!(flight.origin, Origin::Nobody) && flight.results.iter().any(Result::is_err);
-            let run = if failed { Vec::new() } else { take_run(&mut flight.rest) };
-            if run.is_empty() {
-                return self.land(id, now);
-            }
-            let user = flight.user;
-            for (index, action) in run {
-                self.send(id, index, user, action, now);
+            let account = if user == SERVER { UserInfo::admin(SERVER) } else { UserInfo::controller(user) };
+            let target = action.target().clone();
+            match action::request(&self.registry, account, manager_of(user), action) {
+                Some(request) => self.request(Awaited::Action { flight: id, index }, request, now),
+                None => flight.execution.answered(index, Err(Status::not_found(&target.resource, &target.name))),
             }
         }
     }
 
-    fn send(&mut self, flight: u64, index: usize, user: &'static str, action: Action, now: Now) {
-        if let Action::Event(record) = &action {
-            let decided = self.flights.get(&flight).map_or(now, |flying| flying.begun);
-            return self.record(user, record, decided, now);
-        }
-        let account = if user == SERVER { UserInfo::admin(SERVER) } else { UserInfo::controller(user) };
-        let target = action.target().clone();
-        let Some(flying) = self.flights.get_mut(&flight) else { return };
-        match action::request(&self.registry, account, manager_of(user), action) {
-            Some(request) => {
-                flying.waiting += 1;
-                self.request(Awaited::Action { flight, index }, request, now);
-            }
-            None => flying.results[index] = Err(Status::not_found(&target.resource, &target.name)),
+    fn record_series(&mut self, event: &SchedulerEvent, revision: Revision, decided: Now, now: Now) {
+        let reporter = (SCHEDULER, self.instance.as_str());
+        if let Some(write) = self.series.record(reporter, event, revision, decided, &mut self.rng) {
+            self.write_event(SCHEDULER, write, now);
         }
     }
 
@@ -371,26 +392,41 @@ impl Leader {
 
     fn land(&mut self, id: u64, now: Now) {
         let Some(flight) = self.flights.remove(&id) else { return };
+        let results = flight.execution.into_results();
         match flight.origin {
-            Origin::Controller(work) => self.manager.settled(now, work, flight.results),
-            Origin::Scheduler(pod, events) => {
-                let ok = flight.results.iter().all(Result::is_ok);
-                self.scheduler.settled(now, &pod, ok);
-                for (event, revision) in events.into_iter().filter(|_| ok) {
-                    let reporter = (SCHEDULER, self.instance.as_str());
-                    let write = self.series.record(reporter, &event, revision, flight.begun, &mut self.rng);
-                    if let Some(write) = write {
-                        self.write_event(SCHEDULER, write, now);
-                    }
-                }
-            }
-            Origin::Nobody => {
-                for status in flight.results.into_iter().filter_map(Result::err) {
+            Origin::Controller(work) => self.manager.settled(now, work, results),
+            Origin::Scheduler(scheduled) => self.land_decision(*scheduled, results, flight.begun, now),
+            Origin::Bootstrap(missing) => {
+                for status in results.into_iter().flatten().filter_map(Result::err) {
                     tracing::warn!(%status, "an object that every cluster has cannot be made");
                 }
+                self.bootstrap(missing, now);
             }
+            Origin::Nobody => {}
         }
     }
+
+    fn land_decision(&mut self, scheduled: Scheduled, results: Vec<ActionResult>, decided: Now, now: Now) {
+        let Scheduled { decision, attempts, events } = scheduled;
+        let failure =
+            |((verb, target), result): (_, ActionResult)| Some(Failure { verb, target, status: result?.err()? });
+        let failures: Vec<Failure> = attempts.into_iter().zip(results).filter_map(failure).collect();
+        self.scheduler.settled(now, decision.pod(), failures.is_empty());
+        for (event, revision) in events {
+            // A Normal Event reports a binding or a deletion, which must have happened.
+            if event.event_type == EventType::Warning || failures.iter().all(|failure| failure.target != event.pod) {
+                self.record_series(&event, revision, decided, now);
+            }
+        }
+        if let Some(failure) = failures.into_iter().rfind(Failure::is_lasting) {
+            self.refused.push((decision, failure));
+            self.more = true;
+        }
+    }
+}
+
+fn status(pod: &ObjectKey, patch: Value) -> Action {
+    Action::Patch { key: pod.clone(), subresource: Some("status"), patch: Patch::Merge(patch) }
 }
 
 fn manager_of(user: &str) -> &'static str {
@@ -400,20 +436,6 @@ fn manager_of(user: &str) -> &'static str {
         ROLE_AGGREGATION => ROLE_AGGREGATION,
         _ => MANAGER,
     }
-}
-
-/// The first actions of the same verb on the same resource: these do not lean on each other.
-fn take_run(rest: &mut VecDeque<(usize, Action)>) -> Vec<(usize, Action)> {
-    let mut run = Vec::new();
-    let kind = |action: &Action| (action.verb(), action.target().resource.clone());
-    let Some(first) = rest.front().map(|(_, action)| kind(action)) else { return run };
-    while let Some((_, action)) = rest.front() {
-        if kind(action) != first {
-            break;
-        }
-        run.extend(rest.pop_front());
-    }
-    run
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The scheduler's decisions and their reports: events and the pod's condition.
 
 use coracle_api::events::EventType;
-use coracle_api::{Fields, ObjectKey, Uid};
+use coracle_api::{Fields, Object, ObjectKey, Uid};
 use coracle_base::Now;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -104,10 +104,47 @@ impl Decision {
         }
     }
 
+    /// The event about a write of this decision that the API server refused with the message `why`.
+    pub fn refusal(&self, why: &str) -> SchedulerEvent {
+        // Events that differ only in their message count as one series, so a refusal has another action than `Unschedulable`.
+        let (action, message) = match self {
+            Self::Bind { .. } => ("Binding", format!("running Bind plugin \"DefaultBinder\": {why}")),
+            Self::Reserve { .. } => ("Binding", format!("running PreBind plugin \"VolumeBinding\": {why}")),
+            Self::Unschedulable { victims, .. } if !victims.is_empty() => ("Preempting", format!("preemption: {why}")),
+            Self::Unschedulable { .. } => ("Updating", format!("updating the pod's status: {why}")),
+        };
+        let (pod, uid) = (self.pod().clone(), self.uid().clone());
+        SchedulerEvent {
+            pod,
+            uid,
+            related: None,
+            event_type: EventType::Warning,
+            reason: "FailedScheduling",
+            action,
+            message,
+        }
+    }
+
+    /// The merge patch of the pod's `status` with the message of [`Self::refusal`]; `None` for a pod that is unschedulable or bound.
+    pub fn error_patch(&self, view: &View, message: &str, now: Now) -> Option<Value> {
+        let pod = view.object(self.pod()).filter(|pod| pod.metadata().uid.as_ref() == Some(self.uid()))?;
+        let applies = !matches!(self, Self::Unschedulable { .. }) && pod.attribute("spec.nodeName").is_empty();
+        applies.then(|| Self::unscheduled_patch(pod, "SchedulerError", message, None, now))?
+    }
+
     /// The merge patch of the pod's `status` that says why it waits; `None` for a binding, or when the status says so already.
     pub fn status_patch(&self, view: &View, now: Now) -> Option<Value> {
         let Self::Unschedulable { pod, message, nominated, .. } = self else { return None };
-        let object = view.object(pod)?;
+        Self::unscheduled_patch(view.object(pod)?, "Unschedulable", message, nominated.as_deref(), now)
+    }
+
+    fn unscheduled_patch(
+        object: &Object,
+        reason: &str,
+        message: &str,
+        nominated: Option<&str>,
+        now: Now,
+    ) -> Option<Value> {
         let value = object.fields(STATUS);
         let mut conditions = value["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let mut wanted = json!({
@@ -116,7 +153,7 @@ impl Decision {
             "status": "False",
             "lastProbeTime": null,
             "lastTransitionTime": now.wall.rfc3339(),
-            "reason": "Unschedulable",
+            "reason": reason,
             "message": message,
         });
         let old = conditions.iter().position(|condition| condition["type"] == "PodScheduled");
@@ -126,7 +163,7 @@ impl Decision {
             wanted["lastTransitionTime"] = old["lastTransitionTime"].clone();
         }
         conditions.push(wanted);
-        let nominated = nominated.as_deref().map_or(Value::Null, Value::from);
+        let nominated = nominated.map_or(Value::Null, Value::from);
         let status = &value["status"];
         if status["conditions"].as_array() == Some(&conditions) && status["nominatedNodeName"] == nominated {
             return None;

@@ -42,7 +42,7 @@ struct Group {
 
 impl<'a> Workload<'a> {
     pub(super) fn of(
-        Context { view, pods, now }: Context<'_>,
+        Context { view, pods, now, .. }: Context<'_>,
         scale: &'a Scale,
         selector: &LabelSelector,
         spec: &Value,

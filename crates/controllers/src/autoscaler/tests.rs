@@ -28,9 +28,15 @@ impl Case {
         let key = key_of("hpa/web");
         for _ in 0..2 {
             let view = self.world.view();
-            let outcome = self
-                .controller
-                .reconcile(Context { view: &view, pods: &crate::PodIndex::of(&view), now: self.world.now }, &key);
+            let outcome = self.controller.reconcile(
+                Context {
+                    view: &view,
+                    pods: &crate::PodIndex::of(&view),
+                    now: self.world.now,
+                    refusals: &crate::Refusals::default(),
+                },
+                &key,
+            );
             for (index, action) in outcome.actions.iter().enumerate() {
                 self.world.act(action).unwrap();
                 if let Action::Get { path, .. } = action {

@@ -3,7 +3,7 @@ use crate::testing::Harness;
 
 /// An hourly CronJob that was created at 10:00 UTC.
 fn hourly(fields: &str) -> Harness {
-    Harness::new(vec![Box::new(CronJobController::default())], &format!("cronjob/c spec.schedule=@hourly {fields}"))
+    Harness::new(vec![Box::new(CronJobController)], &format!("cronjob/c spec.schedule=@hourly {fields}"))
 }
 
 fn pass(h: &mut Harness, minutes: u64) {

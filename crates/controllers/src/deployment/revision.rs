@@ -92,19 +92,22 @@ impl Rollout<'_> {
             self.actions.push(patch(&set.object, None, body));
             self.sets[index].target = set.replicas;
         }
-        self.number_deployment(revision);
+        self.number_deployment(revision, self.sets[index].object.key().clone());
         self.note_found_set();
         true
     }
 
-    fn number_deployment(&mut self, revision: i64) {
+    /// Gives the deployment the revision of its new set, once that set has it.
+    fn number_deployment(&mut self, revision: i64, set: ObjectKey) {
         let text = Value::from(revision.to_string());
         if self.value["metadata"]["annotations"][REVISION] != text {
             let body = json!({"metadata": {"annotations": {REVISION: text}}});
             let key = self.object.key().clone();
             // It goes out behind the status, and without a precondition: the status has one. As a write of the status it
             // does not raise the generation, which an annotation of the Deployment itself would.
-            self.numbering = Some(Action::Patch { key, subresource: Some("status"), patch: crate::Patch::Merge(body) });
+            let patch =
+                Action::Patch { key: key.clone(), subresource: Some("status"), patch: crate::Patch::Merge(body) };
+            self.numbering = Some(patch.after([key, set]));
         }
     }
 
@@ -149,13 +152,12 @@ impl Rollout<'_> {
             },
             "spec": spec,
         });
-        let name = key.name.clone();
-        self.actions.push(Action::Create { key, object });
+        self.actions.push(Action::Create { key: key.clone(), object });
         if replicas > 0 {
-            self.actions.push(self.scaling_event(&name, 0, replicas));
+            self.actions.push(self.scaling_event(&key, 0, replicas));
         }
-        self.note_new_set(&name);
-        self.number_deployment(revision);
+        self.note_new_set(&key);
+        self.number_deployment(revision, key);
     }
 
     /// Deletes the old sets that are more than `revisionHistoryLimit`, of the lowest revisions, if nothing runs in them.

@@ -1,15 +1,22 @@
 //! Where a rollout stands: counts, conditions, and the deadline for progress.
 
+use coracle_api::ObjectKey;
 use serde_json::{Value, json};
 
 use super::Rollout;
-use crate::Verb;
 use crate::object::{condition, count, list, number, patch_status, text, time};
+use crate::{Failure, Verb};
 
 const PROGRESSING: &str = "Progressing";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 const PAUSED: &str = "DeploymentPaused";
+pub(super) const CREATE_ERROR: &str = "ReplicaSetCreateError";
+
+/// The message about a set that the API server refused.
+pub(super) fn create_error(failure: &Failure) -> String {
+    format!("Failed to create new replica set {:?}: {}", failure.target.name, failure.status.message)
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Counts {
@@ -72,7 +79,8 @@ impl Rollout<'_> {
         });
         // A collision was written to the status already: the revision that was read is gone by then.
         if !self.actions.iter().any(|action| action.target() == self.object.key() && action.verb() == Verb::Patch) {
-            self.actions.extend(patch_status(self.object, self.value, wanted));
+            let status = patch_status(self.object, self.value, wanted);
+            self.actions.extend(status.map(|status| status.after(self.announced.take())));
         }
     }
 
@@ -95,7 +103,7 @@ impl Rollout<'_> {
         let last_progress = current.as_ref().and_then(|condition| time(&condition["lastUpdateTime"]));
         let overdue = last_progress.is_some_and(|last| now >= last + deadline);
         let subject = self.subject();
-        if !settled {
+        if !settled && reason != CREATE_ERROR {
             if complete {
                 self.set_condition(
                     PROGRESSING,
@@ -119,11 +127,17 @@ impl Rollout<'_> {
         self.report();
     }
 
-    /// A set was made for the template.
-    pub(super) fn note_new_set(&mut self, name: &str) {
-        if self.deadline().is_some() {
-            let message = format!("Created new replica set {name:?}");
-            self.set_condition(PROGRESSING, "True", "NewReplicaSetCreated", &message);
+    /// A set is being created for the template. After a refusal the status reports that, until the set exists.
+    pub(super) fn note_new_set(&mut self, set: &ObjectKey) {
+        let refusal = self.context.refusals.last().iter().find(|one| one.target == *set && one.is_lasting());
+        match refusal {
+            _ if self.deadline().is_none() => {}
+            Some(failure) => self.set_condition(PROGRESSING, "False", CREATE_ERROR, &create_error(failure)),
+            None => {
+                let message = format!("Created new replica set {:?}", set.name);
+                self.set_condition(PROGRESSING, "True", "NewReplicaSetCreated", &message);
+                self.announced = Some(set.clone());
+            }
         }
     }
 
@@ -131,7 +145,7 @@ impl Rollout<'_> {
     pub(super) fn note_found_set(&mut self) {
         if let Some(index) = self.new
             && self.deadline().is_some()
-            && condition(&self.conditions, PROGRESSING).is_none()
+            && condition(&self.conditions, PROGRESSING).is_none_or(|old| old["reason"] == CREATE_ERROR)
         {
             let message = format!("Found new replica set {:?}", self.sets[index].object.key().name);
             self.set_condition(PROGRESSING, "True", "FoundNewReplicaSet", &message);

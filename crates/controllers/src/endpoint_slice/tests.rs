@@ -163,7 +163,12 @@ fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
         assert!(old.settled.contains_key(&key));
         world.apply_line(line);
         let (view, mut new) = (world.view(), EndpointSliceController::new(old.rng.clone()));
-        let context = Context { view: &view, pods: &crate::PodIndex::of(&view), now: world.now };
+        let context = Context {
+            view: &view,
+            pods: &crate::PodIndex::of(&view),
+            now: world.now,
+            refusals: &crate::Refusals::default(),
+        };
         assert_eq!(old.reconcile(context, &key), new.reconcile(context, &key), "{line}");
     }
 }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::policy::ended_at;
 use super::tally::{Retry, Tally, index_of, is_indexed, waits_for_termination};
-use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, RELEASES_MAX, TRACKING, is_tracked};
-use crate::object::{list, number, set_finalizer};
+use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, is_tracked, set_tracked};
+use crate::object::{list, number};
 use crate::pod::PodEntry;
 use crate::workload::{PREFIX_MAX, Workload, first_to_go};
 use crate::{Action, Context};
@@ -68,13 +68,13 @@ pub(super) fn scale(
     if !surplus.is_empty() {
         // The finalizer goes first, or the deleted pod would count as failed.
         let (tracked, free): (Vec<_>, Vec<_>) = surplus.into_iter().partition(|entry| is_tracked(&entry.object));
-        progress.batches.delete(&free, actions);
-        actions.extend(tracked.iter().take(RELEASES_MAX).map(|entry| set_finalizer(&entry.object, TRACKING, false)));
+        progress.batches.delete(&free, context.refusals, actions);
+        actions.extend(set_tracked(context, tracked.iter(), false));
         return None;
     }
     // The Job was resumed or grew between those two steps.
     let spared = tally.active.iter().filter(|entry| !is_tracked(&entry.object));
-    actions.extend(spared.take(RELEASES_MAX).map(|entry| set_finalizer(&entry.object, TRACKING, true)));
+    actions.extend(set_tracked(context, spared, true));
     let terminating = if waits_for_termination(spec) { &tally.terminating[..] } else { &[] };
     let missing = wanted.saturating_sub(tally.active.len() + terminating.len());
     if missing == 0 {

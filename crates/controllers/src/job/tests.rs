@@ -208,7 +208,7 @@ fn a_pod_that_waits_for_its_replacement_does_not_hold_a_deleted_namespace() {
     exit(&mut h, "j", 1);
     change(&mut h, &format!("{pod} going=true"));
     assert!(h.world.view().list(&PODS, None).any(|pod| is_tracked(pod)));
-    h.world.refuse = Some((PODS, "the namespace is being terminated"));
+    h.world.refuse = Some(("create Pod".into(), "the namespace is being terminated"));
     change(&mut h, &format!("namespace/{} going=true", key_of(&pod).namespace));
     assert!(!h.world.view().list(&PODS, None).any(|pod| is_tracked(pod)), "{}", h.world.log);
 }

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use coracle_api::Status;
 use coracle_api::resources::CONFIG_MAPS;
 use serde_json::json;
 
@@ -57,7 +58,7 @@ fn a_key_is_left_alone_until_its_actions_are_settled() {
     assert_eq!(works.len(), 1);
     touch(&mut manager, &mut world, "cm/a data.x=1");
     assert!(manager.next(&world.view(), world.now, 10).is_empty());
-    manager.settled(world.now, works[0].id, vec![Ok(())]);
+    manager.settled(world.now, works[0].id, vec![Some(Ok(()))]);
     assert_eq!(manager.next(&world.view(), world.now, 10).len(), 1);
 }
 
@@ -69,14 +70,14 @@ fn a_budget_and_a_hundred_actions_bound_a_step() {
     assert_eq!(manager.next_wakeup(), Some(Instant::ZERO));
     // The manager queues the key again for the actions that it cut off.
     manager.next(&world.view(), world.now, 10);
-    manager.settled(world.now, works[0].id, vec![Ok(()); 100]);
+    manager.settled(world.now, works[0].id, vec![Some(Ok(())); 100]);
     assert_eq!(manager.next(&world.view(), world.now, 10).len(), 1);
 }
 
 #[test]
 fn failures_wait_longer_and_longer_and_a_success_forgets_them() {
     let (mut manager, mut world) = manager(1, Duration::ZERO, "cm/a");
-    let conflict = || Err(Status::conflict(&CONFIG_MAPS, "a", "changed"));
+    let conflict = || Some(Err(Status::conflict(&CONFIG_MAPS, "a", "changed")));
     for wait in [5, 10, 20] {
         let works = manager.next(&world.view(), world.now, 10);
         manager.settled(world.now, works[0].id, vec![conflict()]);
@@ -85,7 +86,7 @@ fn failures_wait_longer_and_longer_and_a_success_forgets_them() {
         assert_eq!(manager.next_wakeup(), Some(world.now.mono));
     }
     let works = manager.next(&world.view(), world.now, 10);
-    manager.settled(world.now, works[0].id, vec![Ok(())]);
+    manager.settled(world.now, works[0].id, vec![Some(Ok(()))]);
     touch(&mut manager, &mut world, "cm/a data.x=1");
     let works = manager.next(&world.view(), world.now, 10);
     manager.settled(world.now, works[0].id, vec![conflict()]);

@@ -139,7 +139,15 @@ fn a_healthy_node_is_decoded_again_only_after_a_change_or_a_silence() {
         let view = world.view();
         // Only a decoding fills this map.
         controller.ready.clear();
-        controller.reconcile(Context { view: &view, pods: &crate::PodIndex::of(&view), now: world.now }, &key);
+        controller.reconcile(
+            Context {
+                view: &view,
+                pods: &crate::PodIndex::of(&view),
+                now: world.now,
+                refusals: &crate::Refusals::default(),
+            },
+            &key,
+        );
         !controller.ready.is_empty()
     };
     // The first reconcile reports the registration, and the second finds nothing to do.

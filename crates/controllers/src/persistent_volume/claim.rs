@@ -70,7 +70,7 @@ fn follow_named(view: &View, object: &Object, claim: &Value, key: &ObjectKey) ->
     let was_bound = claim["metadata"]["annotations"][BIND_COMPLETED].is_string();
     let lost = |reason, message: &str| {
         let status = patch_status(object, claim, json!({"phase": "Lost", "accessModes": null, "capacity": null}));
-        status.map_or_else(Vec::new, |status| vec![status, warning(object, reason, message)])
+        status.map_or_else(Vec::new, |status| status.then(warning(object, reason, message)).into())
     };
     let name = &key.name;
     match read(view, key) {
@@ -127,10 +127,11 @@ fn bind(object: &Object, claim: &Value, (stored, volume): &Decoded) -> Vec<Actio
     }
     let size = &claim["spec"]["resources"]["requests"]["storage"];
     match (storage::local_node(volume), requested(claim) > capacity(volume)) {
-        (Some(_), true) => vec![
-            patch(stored, None, json!({"spec": {"capacity": {"storage": size}}})),
-            notice(object, "VolumeResizeSuccessful", format!("volume {} now has {}", stored.key().name, text(size))),
-        ],
+        (Some(_), true) => {
+            let message = format!("volume {} now has {}", stored.key().name, text(size));
+            let resize = patch(stored, None, json!({"spec": {"capacity": {"storage": size}}}));
+            resize.then(notice(object, "VolumeResizeSuccessful", message)).into()
+        }
         (Some(_), false) => Vec::from_iter(patch_status(object, claim, json!({"capacity": spec["capacity"]}))),
         (None, true) => {
             vec![notice(object, "ExternalExpanding", "waiting for an external controller to expand this PVC")]

@@ -90,8 +90,6 @@ fn local_volume(object: &Object, claim: &Value, class: &Value, node: &str) -> Ve
             "storageClassName": class["metadata"]["name"],
         },
     });
-    vec![
-        Action::Create { key: ObjectKey::new(PERSISTENT_VOLUMES, "", &name), object: volume },
-        notice(object, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}")),
-    ]
+    let create = Action::Create { key: ObjectKey::new(PERSISTENT_VOLUMES, "", &name), object: volume };
+    create.then(notice(object, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"))).into()
 }

@@ -54,7 +54,7 @@ fn enter(object: &Object, volume: &Value, phase: &str, message: Option<&str>) ->
 fn reclaim(object: &Object, volume: &Value) -> Vec<Action> {
     let fail = |reason, why: &str| {
         enter(object, volume, "Failed", Some(why))
-            .map_or_else(Vec::new, |status| vec![status, warning(object, reason, why)])
+            .map_or_else(Vec::new, |status| status.then(warning(object, reason, why)).into())
     };
     let has_deleter =
         volume["spec"]["csi"].is_object() || volume["metadata"]["annotations"][PROVISIONED_BY].is_string();

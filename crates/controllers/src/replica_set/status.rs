@@ -6,9 +6,9 @@ use coracle_api::resources::REPLICA_SETS;
 use coracle_api::{LabelSelector, Object};
 use serde_json::{Value, json};
 
-use crate::object::{count, list, patch_status, set_condition};
+use crate::object::{condition, count, list, number, patch_status, set_condition};
 use crate::workload::min_ready;
-use crate::{Action, Context};
+use crate::{Action, Context, Failure};
 
 /// The numbers of a set's pods.
 #[derive(Debug, Default)]
@@ -43,17 +43,15 @@ impl Counts {
 }
 
 /// The patch of the status, where it differs.
-pub(super) fn of(
-    context: Context<'_>,
-    object: &Object,
-    value: &Value,
-    counts: &Counts,
-    failure: Option<&(&'static str, String)>,
-) -> Option<Action> {
+pub(super) fn of(context: Context<'_>, object: &Object, value: &Value, counts: &Counts) -> Option<Action> {
     let now = context.now.wall;
     let mut conditions = list(&value["status"]["conditions"]).to_vec();
-    match failure {
-        Some((reason, message)) => set_condition(&mut conditions, "ReplicaFailure", "True", reason, message, now),
+    let is_off = counts.active as i64 != number(&value["spec"]["replicas"], 1);
+    let failure = context.refusals.last().iter().find(|one| is_off && one.changes_pod_count() && one.is_lasting());
+    match failure.map(Failure::describe) {
+        // Each attempt names another pod. The first message stays, or each attempt would write the status and wake the set.
+        Some((reason, _)) if condition(&conditions, "ReplicaFailure").is_some_and(|old| old["reason"] == reason) => {}
+        Some((reason, message)) => set_condition(&mut conditions, "ReplicaFailure", "True", reason, &message, now),
         None => conditions.retain(|condition| condition["type"] != "ReplicaFailure"),
     }
     let wanted = json!({

@@ -25,7 +25,7 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    /// The next batch of the `surplus` pods.
+    /// The next batch of the `surplus` pods; all of them after a refusal, so that the batch can pass over the refused ones.
     pub(super) fn take(
         &mut self,
         context: Context<'_>,
@@ -33,7 +33,8 @@ impl Ranking {
         counts: &Counts,
         surplus: usize,
     ) -> Vec<PodEntry> {
-        let (size, min_ready, now) = (surplus.min(BATCH_MAX), min_ready(set.value), context.now);
+        let size = if context.refusals.is_empty() { surplus.min(BATCH_MAX) } else { surplus };
+        let (min_ready, now) = (min_ready(set.value), context.now);
         if now.mono < self.until && self.next.len() >= size {
             let pods = self.next.drain(..size).filter_map(|key| context.pods.pod(&key));
             let batch: Vec<PodEntry> =
@@ -48,8 +49,13 @@ impl Ranking {
         let mut active = members(context.pods.controlled_by(set.object));
         active.retain(PodEntry::is_active);
         let share = active.len() / RANKED_ONE_IN;
-        let mut ranked =
-            first_to_go(context, set.object, min_ready, &active, if share > BATCH_MAX { share } else { size });
+        let mut ranked = first_to_go(
+            context,
+            set.object,
+            min_ready,
+            &active,
+            if share > BATCH_MAX { share.max(size) } else { size },
+        );
         self.next = ranked.iter().skip(size).map(|entry| entry.object.key().clone()).collect();
         self.until = now.mono + RANKING_LIFE;
         ranked.truncate(size);

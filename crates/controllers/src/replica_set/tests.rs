@@ -98,7 +98,7 @@ fn a_pod_is_available_after_min_ready_seconds() {
 #[test]
 fn a_refused_create_is_reported_and_retried_with_back_off() {
     let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=2");
-    h.world.refuse = Some((PODS, "pods \"web\" is forbidden: exceeded quota"));
+    h.world.refuse = Some(("create Pod".into(), "pods \"web\" is forbidden: exceeded quota"));
     h.advance(Duration::from_millis(40));
     assert_eq!(h.world.conditions("rs/web"), "ReplicaFailure=True FailedCreate");
     let creates = h.world.log.lines().filter(|line| line.starts_with("create")).count();
@@ -189,7 +189,12 @@ fn large_pods_are_created_one_at_a_time() {
     let (view, key, mut controller) = (world.view(), crate::testing::key_of("rs/web"), controller());
     for _ in 0..2 {
         let outcome = controller.reconcile(
-            Context { view: &view, pods: &crate::PodIndex::of(&view), now: coracle_base::Now::default() },
+            Context {
+                view: &view,
+                pods: &crate::PodIndex::of(&view),
+                now: coracle_base::Now::default(),
+                refusals: &crate::Refusals::default(),
+            },
             &key,
         );
         assert_eq!(outcome.actions.iter().filter(|action| action.verb() == crate::Verb::Create).count(), 1);
@@ -202,9 +207,7 @@ fn the_status_follows_while_full_batches_are_created() {
     for _ in 0..10 {
         let before = h.world.names(&PODS).len();
         let work = h.manager.next(&h.world.view(), h.world.now, 1).remove(0);
-        let results = work.actions.iter().map(|action| h.world.act(action)).collect();
-        h.observe();
-        h.manager.settled(h.world.now, work.id, results);
+        h.execute(work);
         assert_eq!(h.status("rs/web", "replicas"), before.to_string());
         h.world.now = h.world.now.after(STATUS_LAG_MAX);
     }

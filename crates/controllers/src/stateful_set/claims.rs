@@ -28,7 +28,7 @@ impl Ordinals<'_> {
     }
 
     /// Each template with the key of its claim.
-    fn claims(&self, ordinal: i64) -> impl Iterator<Item = (&Value, ObjectKey)> {
+    pub(super) fn claims(&self, ordinal: i64) -> impl Iterator<Item = (&Value, ObjectKey)> {
         let set = self.round.set.object.key();
         self.templates().iter().map(move |template| {
             let name = format!("{}-{}-{ordinal}", text(&template["metadata"]["name"]), set.name);
@@ -84,6 +84,12 @@ impl Ordinals<'_> {
         let namespace = &self.round.set.object.key().namespace;
         let claims = self.round.context.view.list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace));
         claims.take_while(|_| !self.templates().is_empty()).filter_map(|claim| self.retain(claim))
+    }
+
+    /// Whether the claims of an ordinal have the owners that the retention policy asks for.
+    pub(super) fn has_right_owners(&self, ordinal: i64) -> bool {
+        let view = self.round.context.view;
+        self.claims(ordinal).filter_map(|(_, key)| view.object(&key)).all(|claim| self.retain(claim).is_none())
     }
 
     fn retain(&self, claim: &Object) -> Option<Action> {

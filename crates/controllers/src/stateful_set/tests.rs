@@ -206,9 +206,11 @@ fn a_pod_waits_until_its_terminating_claim_is_gone() {
 #[test]
 fn two_billion_replicas_that_are_refused_cost_one_request_at_a_time() {
     let mut h = set(&format!("{PARALLEL} replicas=0"));
-    h.world.refuse = Some((PODS, "exceeded quota"));
+    h.world.refuse = Some(("create Pod".into(), "exceeded quota"));
     h.change(&format!("sts/db replicas={0} spec.ordinals.start={0}", i32::MAX));
-    assert!(h.world.log.contains("FailedCreate Error creating: exceeded quota"));
+    assert!(
+        h.world.log.contains("FailedCreate create Pod db-2147483647 in StatefulSet db failed error: exceeded quota")
+    );
     assert!(!h.world.log.contains("db-2147483648"));
 }
 

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Batches, History, Hold, REST_PER_POD, Revision, Workload, min_ready};
 use crate::object::{label, patch_status, read, text};
 use crate::pod::PodEntry;
-use crate::{Action, Context, EventType, Failure, Outcome};
+use crate::{Action, Context, EventType, Outcome};
 
 /// The label that names a pod's revision.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
@@ -77,7 +77,7 @@ impl Slotted {
         key: &ObjectKey,
         decide: impl FnOnce(&Round<'_>, &mut Batches, &mut Vec<Action>) -> Value,
     ) -> Outcome {
-        let Context { view, pods, now } = context;
+        let Context { view, pods, now, .. } = context;
         let Some((object, value)) = read(view, key).filter(|(set, _)| set.metadata().deletion_timestamp.is_none())
         else {
             self.forget(key);
@@ -94,7 +94,7 @@ impl Slotted {
         if !actions.is_empty() {
             return actions.into();
         }
-        progress.batches.report(view, &set, &mut actions);
+        progress.batches.report(context, &set, &mut actions);
         let history = match History::of(view, &set, kind.hash_label) {
             Ok(history) => history,
             Err(first) => return [actions, first].concat().into(),
@@ -125,17 +125,11 @@ impl Slotted {
         } else {
             Duration::ZERO
         };
-        // A refused action ends the list, and a quota may refuse pods for a long time.
-        actions.extend(patch_status(&object, &value, status).into_iter().chain(pruned).chain(changes).chain(events));
+        // The stored status may still name a revision as the current one.
+        let pruned = pruned.into_iter().map(|deletion| deletion.after([key.clone()]));
+        actions.extend(patch_status(&object, &value, status).into_iter().chain(changes).chain(events).chain(pruned));
         waits.extend(round.pods.iter().filter_map(|entry| round.until_available(entry)).filter(|wait| !wait.is_zero()));
         Outcome { actions, requeue_after: waits.into_iter().min(), rest }
-    }
-
-    /// See [`crate::Controller::refused`].
-    pub(crate) fn refused(&mut self, key: &ObjectKey, failures: &[Failure]) {
-        if let Some(progress) = self.0.get_mut(key) {
-            progress.batches.refused(failures);
-        }
     }
 
     /// See [`crate::Controller::forget`].

@@ -1,0 +1,128 @@
+//! The rule by which a list of actions goes to the API server: an action waits only for the actions that it depends on.
+//!
+//! The leader and the controllers' test harness both use it. It sends nothing itself.
+
+use std::collections::BTreeMap;
+
+use coracle_api::{ObjectKey, Status};
+
+use crate::{Action, Verb};
+
+/// The result of an action; `None` if it was not sent, because a write that it depends on did not succeed.
+pub type ActionResult = Option<Result<(), Status>>;
+
+/// The actions of one reconcile or one scheduling decision, on their way.
+///
+/// An [`Action::After`] goes out once its prerequisites have succeeded. Writes to one object go out one after the other, also after a
+/// refusal. All other actions go out at once.
+#[derive(Debug)]
+pub struct Execution {
+    steps: Vec<Step>,
+}
+
+#[derive(Debug)]
+struct Step {
+    verb: Verb,
+    /// The index of the previous write to the same object.
+    previous: Option<usize>,
+    /// The indexes of the writes that must succeed first.
+    prerequisites: Vec<usize>,
+    /// The action, until it goes out.
+    action: Option<Action>,
+    is_settled: bool,
+    result: ActionResult,
+}
+
+impl Execution {
+    /// An execution that has sent nothing yet.
+    pub fn new(actions: Vec<Action>) -> Self {
+        let mut writes: BTreeMap<ObjectKey, Vec<usize>> = BTreeMap::new();
+        let steps = actions.into_iter().enumerate().map(|(index, action)| {
+            let (objects, action) = action.into_parts();
+            let prerequisites = objects.iter().filter_map(|object| writes.get(object)).flatten().copied().collect();
+            let (verb, mut previous) = (action.verb(), None);
+            if verb.is_write() {
+                let earlier = writes.entry(action.target().clone()).or_default();
+                previous = earlier.last().copied();
+                earlier.push(index);
+            }
+            Step { verb, previous, prerequisites, action: Some(action), is_settled: false, result: None }
+        });
+        Self { steps: steps.collect() }
+    }
+
+    /// Takes the first action that may go out now, with its index. It is never an [`Action::After`].
+    pub fn next_ready(&mut self) -> Option<(usize, Action)> {
+        for index in 0..self.steps.len() {
+            let step = &self.steps[index];
+            let mut awaited = step.prerequisites.iter().chain(&step.previous);
+            if step.action.is_none() || awaited.any(|other| !self.steps[*other].is_settled) {
+                continue;
+            }
+            let may_go = step.prerequisites.iter().all(|other| self.steps[*other].result == Some(Ok(())));
+            let step = &mut self.steps[index];
+            let action = step.action.take();
+            if may_go {
+                return action.map(|action| (index, action));
+            }
+            step.is_settled = true;
+        }
+        None
+    }
+
+    /// Takes the answer to the action of an index. The deletion of an object that is gone already counts as a success.
+    pub fn answered(&mut self, index: usize, result: Result<(), Status>) {
+        let step = &mut self.steps[index];
+        let is_gone = step.verb == Verb::Delete && result.as_ref().is_err_and(|status| status.code == 404);
+        (step.is_settled, step.result) = (true, Some(if is_gone { Ok(()) } else { result }));
+    }
+
+    /// Whether every action is answered or dropped. Ask after [`Self::next_ready`] has returned `None`.
+    pub fn is_settled(&self) -> bool {
+        self.steps.iter().all(|step| step.is_settled)
+    }
+
+    /// The results, in the order of the actions.
+    pub fn into_results(self) -> Vec<ActionResult> {
+        self.steps.into_iter().map(|step| step.result).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::key_of;
+
+    fn delete(name: &str) -> Action {
+        Action::Delete { key: key_of(name), uid: None, revision: None, propagation: None, grace_period: None }
+    }
+
+    fn ready(execution: &mut Execution) -> Vec<usize> {
+        std::iter::from_fn(|| execution.next_ready()).map(|(index, _)| index).collect()
+    }
+
+    #[test]
+    fn an_action_waits_only_for_its_prerequisites_and_for_earlier_writes_to_its_object() {
+        let after = |name, first| delete(name).after([key_of(first)]);
+        let mut execution = Execution::new(vec![
+            delete("cm/refused"),
+            after("cm/dropped", "cm/refused"),
+            after("cm/dropped-too", "cm/dropped"),
+            delete("cm/refused"),
+            delete("cm/gone"),
+            after("cm/follows", "cm/gone"),
+            after("cm/free", "cm/not-written"),
+        ]);
+        assert_eq!(ready(&mut execution), [0, 4, 6]);
+        execution.answered(4, Err(Status::failure(404, None, "gone")));
+        assert_eq!(ready(&mut execution), [5]);
+        execution.answered(0, Err(Status::failure(403, None, "no")));
+        assert_eq!(ready(&mut execution), [3]);
+        for index in [3, 5, 6] {
+            assert!(!execution.is_settled());
+            execution.answered(index, Ok(()));
+        }
+        assert!(execution.is_settled());
+        assert_eq!(execution.into_results()[1..3], [None, None]);
+    }
+}
