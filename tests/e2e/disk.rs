@@ -1,42 +1,174 @@
-//! A disk that is full: the process says so and ends, and with room again everything that was answered is there.
+//! A full disk: the member runs and starts there, takes deletions, and takes all writes once there is room.
 
-use std::collections::BTreeSet;
+use std::fs;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Options};
+use crate::harness::{Cluster, eventually, finish, machines, program};
 use crate::tests;
 
 tests! {
-    a_full_disk_ends_the_process_with_a_line_and_loses_no_answered_write: [Program("bash")],
+    a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there: [Namespaces],
+    a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
+    a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_answered_write: [Program("prlimit")],
 }
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-/// The largest file that the process may write, in the kibibytes of bash's `ulimit`.
-const FILE_KIBIBYTES: u32 = 8 << 10;
+const PODS: &str = "/api/v1/namespaces/default/pods";
 
-fn a_full_disk_ends_the_process_with_a_line_and_loses_no_answered_write() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
-    let address = cluster.address();
-    cluster.signal("INT");
-    // A file that may not grow fails a write as a full disk does, and needs no disk of its own.
-    let script = format!("trap '' XFSZ; ulimit -f {FILE_KIBIBYTES}; exec \"$@\"");
-    let mut command = Command::new("bash");
-    command.args(["-c", &script, "bash", env!("CARGO_BIN_EXE_coracle-under-test")]);
-    command.env("HOME", cluster.directory());
-    cluster.run_program(command, &["up", "--nodes", "0", "--listen", &address]);
-    let mut answered = BTreeSet::new();
-    let mut refused = None;
-    for number in 0..200 {
-        let name = format!("map-{number}");
-        let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"a": "x".repeat(200 << 10)}});
-        match cluster.http().send("POST", MAPS, "application/json", body.to_string().into_bytes()) {
-            Ok(answer) if answer.code == 201 => drop(answered.insert(name)),
-            // An ended process does not answer.
-            other => refused = Some(other),
+/// A file system of 32 MiB over a folder, until the value is dropped.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn over(folder: &Path) -> Self {
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=32m,mode=700", "small"]).arg(folder);
+        finish(mount).ok();
+        Self(folder.to_owned())
+    }
+
+    /// Takes every free byte.
+    fn fill(&self) {
+        let file = fs::OpenOptions::new().create(true).append(true).open(self.0.join("videos"));
+        let filled = std::io::copy(&mut std::io::repeat(1).take(64 << 20), &mut file.expect("a file is made"));
+        assert_eq!(filled.expect_err("the disk is small").kind(), std::io::ErrorKind::StorageFull);
+    }
+
+    fn free(&self) {
+        fs::remove_file(self.0.join("videos")).expect("the file is there");
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Stops the process in the background, also after a failed assertion.
+struct Detached<'a>(&'a Cluster);
+
+impl Drop for Detached<'_> {
+    fn drop(&mut self) {
+        self.0.coracle(&["down", "--data-dir", "data"]);
+    }
+}
+
+/// Creates a ConfigMap of 200 KiB, and returns the answer's code and text. The code is 0 without an answer.
+fn create(cluster: &Cluster, name: &str) -> (u16, String) {
+    let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"a": "x".repeat(200 << 10)}});
+    let answer = cluster.http().send("POST", MAPS, "application/json", body.to_string().into_bytes());
+    answer.map_or((0, String::new()), |answer| (answer.code, answer.text))
+}
+
+/// Creates ConfigMaps until one is not acknowledged. Returns the names of the others, and the last answer.
+fn create_until_refused(cluster: &Cluster) -> (Vec<String>, (u16, String)) {
+    let mut created = Vec::new();
+    for name in (0..100).map(|number| format!("map-{number}")) {
+        match create(cluster, &name) {
+            (201, _) => created.push(name),
+            refusal => return (created, refusal),
         }
     }
+    panic!("the cluster refuses no write")
+}
+
+#[track_caller]
+fn delete(cluster: &Cluster, path: &str) {
+    let answer = cluster.http().send("DELETE", path, "application/json", Vec::new()).expect("the member answers");
+    assert_eq!(answer.code, 200, "{answer:?}");
+    eventually("it is gone", || Some(cluster.http().get(path)).filter(|answer| answer.code != 404).map_or(Ok(()), Err));
+}
+
+#[track_caller]
+fn until_created(cluster: &Cluster, name: &str) {
+    eventually("a write is accepted", || match create(cluster, name) {
+        // A write without an answer may have taken effect.
+        (201 | 409, _) => Ok(()),
+        other => Err(other),
+    });
+}
+
+fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
+    // The data, the keys, the kubeconfig and the output of `up -d` share the disk, as on a laptop.
+    let cluster = Cluster::elsewhere();
+    let disk = SmallDisk::over(cluster.directory());
+    let _detached = Detached(&cluster);
+    let up = |arguments: &[&str]| {
+        let usual = ["up", "-d", "--data-dir", "data", "--docker", "off", "--host-network", "off"];
+        cluster.coracle(&[&usual, arguments].concat()).ok();
+        eventually("the member is ready", || match cluster.http().send("GET", "/readyz", "text/plain", Vec::new()) {
+            Ok(answer) if answer.code == 200 => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    up(&["--listen", &format!("{}:0", cluster.ip())]);
+    cluster.write("more.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: more}}");
+    let pod = json!({"metadata": {"name": "hog"}, "spec": {"containers": [{"name": "c", "image": "absent", "imagePullPolicy": "Never"}]}});
+    cluster.http().send("POST", PODS, "application/json", pod.to_string().into_bytes()).expect("the member answers");
+    cluster.wait("the node has the pod", &format!("{PODS}/hog"), |pod| pod["status"]["containerStatuses"].is_array());
+    until_created(&cluster, "before");
+
+    disk.fill();
+    let (created, (code, text)) = create_until_refused(&cluster);
+    assert!(code == 507 && text.contains("the disk of this member is full"), "{code} {text}");
+    delete(&cluster, &format!("{MAPS}/before"));
+    assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
+    // Without its last block the file of the output takes no further line.
+    for output in fs::read_dir(cluster.path(".local/share/coracle-logs")).expect("the output has a folder") {
+        fs::write(output.expect("it can be listed").path(), "").expect("the file is emptied");
+    }
+    disk.fill();
+    up(&["-f", "more.yaml"]);
+    assert_eq!(create(&cluster, "refused").0, 507);
+    delete(&cluster, &format!("{PODS}/hog"));
+
+    disk.free();
+    until_created(&cluster, "after");
+    for name in created {
+        cluster.get(&format!("{MAPS}/{name}"));
+    }
+}
+
+fn a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members() {
+    let mut full = Cluster::elsewhere();
+    fs::create_dir(full.data_dir()).expect("a folder is made");
+    let disk = SmallDisk::over(&full.data_dir());
+    full.start(&["--nodes", "0", "--name", "full", "--listen", &format!("{}:0", full.ip())]);
+    let token = machines::token(&full);
+    let others = ["second", "third"].map(|name| full.joined(&token, &["--nodes", "0", "--name", name]));
+    eventually("all three vote", || {
+        let table = machines::table(&full);
+        if table.iter().all(|row| matches!(&*row[2], "leader" | "follower")) { Ok(()) } else { Err(table) }
+    });
+    disk.fill();
+    // These writes are more than the reserve holds.
+    for number in 0..48 {
+        until_created(&others[0], &format!("map-{number}"));
+    }
+    disk.free();
+    full.wait("the member has caught up", &format!("{MAPS}/map-47"), |_| true);
+    until_created(&full, "after");
+}
+
+fn a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_answered_write() {
+    let mut cluster = Cluster::elsewhere();
+    let mut command = Command::new("sh");
+    command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(program(cluster.directory()).get_program());
+    command.env("HOME", cluster.directory());
+    cluster.run_program(command, &["up", "--nodes", "0", "--listen", &format!("{}:0", cluster.ip())]);
+    let answered: Vec<String> = (0..6).map(|number| format!("before-{number}")).collect();
+    for name in &answered {
+        until_created(&cluster, name);
+    }
+    // This limit also fails writes into the reserve, as a full copy-on-write file system does.
+    let mut limit = Command::new("prlimit");
+    limit.args(["--pid", &cluster.pid().to_string(), &format!("--fsize={}:", 1 << 20)]);
+    finish(limit).ok();
+    assert_ne!(create(&cluster, "unanswered").0, 201);
     let status = cluster.ended();
     let printed = cluster.output();
     assert_eq!(status.code(), Some(1), "{printed}");
@@ -44,16 +176,9 @@ fn a_full_disk_ends_the_process_with_a_line_and_loses_no_answered_write() {
     assert!(last.starts_with("error: ") && last.contains("raft.log cannot be written: "), "{printed}");
     assert!(last.ends_with("make room on that disk, then start again"), "{printed}");
     assert!(!printed.contains("panicked"), "{printed}");
-    assert!(answered.len() > 5, "{answered:?}, then {refused:?}");
 
-    cluster.start(&["--nodes", "0", "--listen", &address]);
-    let list = cluster.get(MAPS);
-    let names: BTreeSet<String> = list["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|item| item["metadata"]["name"].as_str().unwrap().into())
-        .collect();
-    let lost: Vec<_> = answered.difference(&names).collect();
-    assert!(lost.is_empty(), "{lost:?}");
+    cluster.start(&["--nodes", "0"]);
+    for name in answered {
+        cluster.get(&format!("{MAPS}/{name}"));
+    }
 }

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::connection;
 use crate::manifest::fingerprint;
 use crate::terminal::{interrupted, say};
+use crate::{connection, full_disk, server_file};
 
 /// The line after which the user gets the terminal back.
 pub(crate) const SETTLED: &str = "Coracle runs in the background; `coracle down` stops it.";
+/// The prefix of the `owner` of a cluster in memory.
+pub(crate) const IN_MEMORY: &str = "/memory";
 /// How often the file is read during the start.
 const INTERVAL: Duration = Duration::from_millis(25);
 /// The member empties its output file at this size, and checks the size so often.
@@ -26,16 +28,21 @@ const SIZE_INTERVAL: Duration = Duration::from_mins(1);
 /// Runs `up` or `join` in a process that outlives this one. `arguments` has `--detach`; `owner` tells this cluster's output from others.
 pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) -> Result<()> {
     let path = output_path(owner)?;
-    let (output, mut reader) = open(&path).with_context(|| format!("cannot write {}", path.display()))?;
+    let opened = open(&path).with_context(|| format!("cannot write {}", path.display()));
+    let (output, mut reader) = full_disk::tolerate(opened, &path, "The member's output is lost.")?.unzip();
+    let stream = || output.as_ref().map_or_else(|| Ok(Stdio::null()), |file| file.try_clone().map(Stdio::from));
     let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
-    command.args(arguments).arg("--unattended").stdin(input).stdout(output.try_clone()?).stderr(output);
+    command.args(arguments).arg("--unattended").stdin(input).stdout(stream()?).stderr(stream()?);
     let mut child = command.spawn().context("cannot start the process for the background")?;
     let (mut line, mut failure) = (String::new(), None);
     let mut stop = std::pin::pin!(interrupted());
     loop {
         // The end is noted first, so that no last line is missed.
         let ended = child.try_wait()?;
-        while reader.read_line(&mut line)? > 0 && line.ends_with('\n') {
+        while let Some(reader) = &mut reader
+            && reader.read_line(&mut line)? > 0
+            && line.ends_with('\n')
+        {
             let text = line.trim_end();
             match text.strip_prefix("error: ") {
                 Some(error) => failure = Some(error.to_owned()),
@@ -54,6 +61,17 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             }
             None => {}
         }
+        // The awaited line may never reach a full disk. Without a data directory nothing else shows the start's end.
+        if (reader.is_none() || full_disk::is_full(&path))
+            && (owner.starts_with(IN_MEMORY) || server_file::read(owner).is_some_and(|server| server.pid == child.id()))
+        {
+            say(&format!(
+                "Coracle runs in process {}. Its output is lost while the disk of {} is full.",
+                child.id(),
+                path.display()
+            ));
+            return Ok(());
+        }
         if tokio::time::timeout(INTERVAL, stop.as_mut()).await.is_ok() {
             bail!("the start goes on in process {}; its output is in {}", child.id(), path.display());
         }
@@ -63,12 +81,12 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
 /// The file is outside the data directory, which only a successful start creates.
 fn output_path(owner: &Path) -> Result<PathBuf> {
     let folder = connection::default_data_dir()?.with_file_name("coracle-logs");
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     Ok(folder.join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
 }
 
 /// The file for appending, and a reader at its end. The output has a join token, so the file is private.
 fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
+    path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);

@@ -31,8 +31,11 @@ mod why;
 pub(crate) async fn run(args: Args) -> Result<()> {
     match args.command {
         Command::Up(up) => {
-            let owner =
-                if up.memory { Some(format!("/memory/{:?}", up.listen).into()) } else { up.which.data_dir.clone() };
+            let owner = if up.memory {
+                Some(format!("{}/{:?}", background::IN_MEMORY, up.listen).into())
+            } else {
+                up.which.data_dir.clone()
+            };
             member(up.background, owner, Stdio::null(), Box::pin(up::run(up))).await
         }
         Command::Down(down) => down::run(down).await,

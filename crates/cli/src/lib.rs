@@ -13,6 +13,7 @@ mod caller;
 mod command;
 mod connection;
 mod descriptions;
+mod full_disk;
 mod help;
 mod kubeconfig;
 mod manifest;

@@ -124,6 +124,8 @@ pub(crate) fn log(format: LogFormat) {
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn,kube_client=off,hickory_net=error"));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // The library would report a failed write with `eprintln!`, which panics when the output's disk is full.
+    let builder = builder.log_internal_errors(false);
     let lively = is_lively();
     // A second call (in tests) finds a subscriber in place, which is as well.
     let _ = match format {

@@ -76,6 +76,8 @@ pub(crate) enum Message {
     Persisted(PersistId),
     /// The disk has failed: nothing is durable any more.
     Failed(String),
+    /// This many percent of the log's reserve are left.
+    Reserve(u8),
     /// A snapshot could not be saved.
     SnapshotFailed,
     /// A snapshot is durable.
@@ -92,6 +94,7 @@ impl From<coracle_disk::Event> for Message {
         match event {
             coracle_disk::Event::Persisted(id) => Self::Persisted(id),
             coracle_disk::Event::Failed(why) => Self::Failed(why),
+            coracle_disk::Event::Reserve(percent) => Self::Reserve(percent),
             coracle_disk::Event::SnapshotSaved { index, term } => Self::SnapshotSaved { index, term },
             coracle_disk::Event::SnapshotFailed => Self::SnapshotFailed,
         }
@@ -259,6 +262,7 @@ impl Brain {
                 Input::Persisted(id)
             }
             Message::Failed(why) => return self.process.fail(why),
+            Message::Reserve(percent) => Input::Reserve(percent),
             Message::SnapshotFailed => Input::SnapshotFailed,
             Message::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
         };

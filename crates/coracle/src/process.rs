@@ -421,6 +421,11 @@ fn outcome(settled: Result<Settled, oneshot::error::RecvError>) -> Result<Option
         Ok(Settled::Applied(outcome)) => Ok(Some(outcome)),
         Ok(Settled::NotLeader) => Ok(None),
         Ok(Settled::Busy) => Err(busy()),
+        Ok(Settled::DiskFull) => {
+            let message = "the disk of this member is full, so it keeps its log's reserve for deletions; \
+                           delete the pods, claims or files that fill the disk";
+            Err(Status::failure(507, None, message))
+        }
         Ok(Settled::Unknown) => Err(timed_out()),
         // The brain ended while it held the transaction. The other members may still commit it.
         Err(_) => {

@@ -283,8 +283,15 @@ async fn take_seat(
         }
         (None, None) => Seat::founder(name_of(options, MemberId(1))),
     };
-    if seat.listen.replace(address) != Some(address) {
-        seat.write(directory)?;
+    match seat.listen.replace(address) {
+        None => seat.write(directory)?,
+        Some(last) if last == address => {}
+        // A full disk must not stop the start.
+        Some(_) => {
+            if let Err(error) = seat.write(directory) {
+                tracing::warn!(%error, "the new address is not kept, so the next start needs it again");
+            }
+        }
     }
     Ok(Some(seat))
 }

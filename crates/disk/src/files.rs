@@ -8,6 +8,9 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+#[cfg(target_os = "linux")]
+use rustix::fs::FallocateFlags;
+
 /// The temporary name of a new file until it is complete and durable.
 pub(crate) const UNFINISHED: &str = "unfinished";
 
@@ -48,6 +51,9 @@ pub(crate) trait File: Read + Write + Seek + Debug + Send {
     fn length(&self) -> io::Result<u64>;
     /// Cuts it off, or makes it longer by zeros.
     fn set_length(&mut self, length: u64) -> io::Result<()>;
+    /// Reserves disk space for a range, so that writing it succeeds on a full disk. A shorter file grows by zeros. After an error a
+    /// part of the range may be reserved.
+    fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()>;
     /// Makes the written bytes and the length durable. After an error both are unknown. Another call may then succeed without
     /// writing, because the kernel drops failed writes.
     fn sync(&mut self) -> io::Result<()>;
@@ -129,9 +135,24 @@ impl File for fs::File {
         self.set_len(length)
     }
 
+    fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&*self, FallocateFlags::empty(), offset, length)) {
+            Err(rustix::io::Errno::OPNOTSUPP) => {}
+            allocated => return Ok(allocated?),
+        }
+        let end = self.seek(io::SeekFrom::End(0))?;
+        io::copy(&mut io::repeat(0).take((offset + length).saturating_sub(end)), self).map(drop)
+    }
+
     fn sync(&mut self) -> io::Result<()> {
         self.sync_data()
     }
+}
+
+/// Whether an error means that the disk, or this user's share of it, is full.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
 }
 
 /// Creates an empty file for this user only. An existing one may be another user's link, so it is removed and never opened.

@@ -3,11 +3,12 @@
 //! The log reports a batch only after it is durable. Snapshots are files beside the log: each is written whole, synced, renamed,
 //! and only then named in the log. Every record and every snapshot is sealed, and bound to its place.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -16,14 +17,14 @@ use coracle_raft::{HardState, MemberId, PersistId, Restored, SnapshotMark, Snaps
 
 use crate::data_directory::{DataDirectory, Life, MARK};
 use crate::error::Advised;
-use crate::files::{Files, folder_of, make_folders};
+use crate::files::{Files, UNFINISHED, folder_of, make_folders};
 use crate::{Error, ErrorKind};
 
 mod file;
 mod frame;
 mod records;
 
-use file::{Contents, FORMAT, ReadError};
+use file::{CommitError, Contents, FORMAT, ReadError};
 pub use file::{LogFile, LogLock};
 use records::Head;
 
@@ -34,6 +35,8 @@ const BATCHES_PER_COMMIT: usize = 256;
 /// A commit of this length gets a log line, at most one in each interval.
 const SLOW_COMMIT: Duration = Duration::from_millis(100);
 const LINE_EVERY: Duration = Duration::from_secs(1);
+/// How often the log looks for free space while its disk is full.
+const SPACE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An event from the log's threads to the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +45,9 @@ pub enum Event {
     Persisted(PersistId),
     /// The log cannot be written: no later batch becomes durable. The text gives the member's owner the reason and a remedy.
     Failed(String),
+    /// The part of the log's reserve that is left has changed, in percent. It begins at 100, and is lower only while the disk is full.
+    /// At 0 a batch waits for space.
+    Reserve(u8),
     /// A snapshot is durable.
     SnapshotSaved {
         /// The index of the last entry in it.
@@ -155,7 +161,7 @@ impl Wal {
         Snapshots { directory: self.directory.clone() }
     }
 
-    /// Writes the queued batches, closes the file and blocks until both threads have ended. A snapshot that is being saved is waited
+    /// Writes the queued batches unless the disk has no space for them, closes the file and blocks until both threads have ended. A snapshot that is being saved is waited
     /// for, because the next start may save another.
     pub fn close(self) {
         drop((self.batches, self.snapshots));
@@ -303,6 +309,7 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
     }
     let member = head.member;
     if head.hard_state.is_none() {
+        remove_snapshots(directory, |name| name.ends_with(UNFINISHED));
         return Ok(Opened { log, member, found: None });
     }
     raft.check().map_err(|why| corrupt("is damaged".into()).because(why))?;
@@ -323,34 +330,99 @@ pub(crate) fn run(
     queue: &Receiver<(PersistId, WalBatch)>,
     told: &impl Fn(Event),
 ) {
-    let mut next_line = Instant::now();
-    while let Ok((mut last, batch)) = queue.recv() {
-        let mut batches = vec![batch];
-        while batches.len() < BATCHES_PER_COMMIT
-            && let Ok((id, batch)) = queue.try_recv()
-        {
-            last = id;
-            batches.push(batch);
+    let mut writer = Writer { directory, log, told, reserve: 100, next_line: Instant::now() };
+    if let Err(error) = writer.write_all(queue) {
+        // No later batch may be called durable: the thread ends.
+        let why = Advised(error);
+        told(Event::Failed(format!("{} cannot be written: {why}", directory.log_path().display())));
+    }
+}
+
+/// The state of the log's thread.
+struct Writer<'a> {
+    directory: &'a DataDirectory,
+    log: &'a mut LogFile,
+    told: &'a dyn Fn(Event),
+    /// The last [`Event::Reserve`].
+    reserve: u8,
+    next_line: Instant,
+}
+
+impl Writer<'_> {
+    /// Commits batches until the queue closes. Batches that find no space wait for it, and Raft treats that as a hanging disk.
+    fn write_all(&mut self, queue: &Receiver<(PersistId, WalBatch)>) -> io::Result<()> {
+        let (mut ids, mut batches) = (VecDeque::new(), Vec::new());
+        let mut is_full = false;
+        loop {
+            let reserve = self.log.replenish()?;
+            self.report(if is_full { 0 } else { reserve });
+            let first = if !batches.is_empty() && !is_full {
+                None
+            } else {
+                let wait = if self.reserve < 100 { SPACE_INTERVAL } else { Duration::MAX };
+                match queue.recv_timeout(wait) {
+                    Ok(first) => Some(first),
+                    Err(RecvTimeoutError::Timeout) => None,
+                    Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                }
+            };
+            for (id, batch) in first.into_iter().chain(queue.try_iter().take(BATCHES_PER_COMMIT)) {
+                ids.push_back(id);
+                batches.push(batch);
+            }
+            let count = batches.len().min(BATCHES_PER_COMMIT);
+            if count == 0 {
+                continue;
+            }
+            is_full = match self.commit(ids[count - 1], &batches[..count]) {
+                Ok(()) => {
+                    ids.drain(..count);
+                    batches.drain(..count);
+                    false
+                }
+                Err(CommitError::Full) => true,
+                Err(CommitError::Io(error)) => return Err(error),
+            };
         }
+    }
+
+    fn commit(&mut self, last: PersistId, batches: &[WalBatch]) -> Result<(), CommitError> {
         let began = Instant::now();
-        if let Err(error) = log.commit(directory.sealer(), &batches) {
-            // No later batch may be called durable: the thread ends.
-            let why = Advised(error);
-            told(Event::Failed(format!("{} cannot be written: {why}", directory.log_path().display())));
-            return;
-        }
+        self.log.commit(self.directory.sealer(), batches)?;
         let took = began.elapsed();
-        told(Event::Persisted(last));
-        if took >= SLOW_COMMIT && began + took >= next_line {
-            next_line = began + took + LINE_EVERY;
+        // The driver must know of a full disk before it hands over the next batch.
+        let reserve = self.log.replenish()?;
+        self.report(reserve);
+        (self.told)(Event::Persisted(last));
+        if took >= SLOW_COMMIT && began + took >= self.next_line {
+            self.next_line = began + took + LINE_EVERY;
             let bytes: usize = batches.iter().map(WalBatch::size).sum();
             let compacts = batches.iter().any(|batch| batch.restart || batch.compact_to.is_some());
-            tracing::info!(path = %directory.log_path().display(), ?took, bytes, compacts, "a sync of the log was slow");
+            let path = self.directory.log_path();
+            tracing::info!(path = %path.display(), ?took, bytes, compacts, "a sync of the log was slow");
         }
         if batches.iter().any(|batch| batch.snapshot.is_some()) {
-            let named = snapshot_name(log.snapshot());
-            remove_snapshots(directory, |name| name < named.as_str());
+            let named = snapshot_name(self.log.snapshot());
+            remove_snapshots(self.directory, |name| name < named.as_str());
         }
+        Ok(())
+    }
+
+    fn report(&mut self, reserve: u8) {
+        let before = std::mem::replace(&mut self.reserve, reserve);
+        if before == reserve {
+            return;
+        }
+        let path = self.directory.path().display();
+        match (before, reserve) {
+            (_, 0) => {
+                tracing::error!(%path, "the disk is full and the log's reserve is used up; make room on that disk");
+            }
+            (100, _) => tracing::warn!(%path, "the disk is full, so the member refuses most writes; deletions work"),
+            (_, 100) => tracing::warn!(%path, "the disk has room again, and the member accepts all writes"),
+            _ => {}
+        }
+        (self.told)(Event::Reserve(reserve));
     }
 }
 

@@ -21,6 +21,7 @@ use crate::forward::{Accepted, Forwards};
 use crate::key_values::Removal;
 use crate::leader::Leader;
 use crate::members::{MEMBERS, MemberRecord, Wants};
+use crate::reserve::Reserve;
 use crate::{Input, Output, PeerMessage, Settled};
 
 use propose::{Batch, Queue};
@@ -87,6 +88,7 @@ pub struct ControlPlane {
     next_action: u64,
     /// The transactions that wait to be proposed or forwarded.
     pending: Queue,
+    reserve: Reserve,
     batches: BTreeMap<raft::ProposalId, Batch>,
     next_batch: u64,
     forwards: Forwards,
@@ -143,6 +145,7 @@ impl ControlPlane {
             leading: None,
             next_action: 0,
             pending: Queue::default(),
+            reserve: Reserve::WHOLE,
             batches: BTreeMap::new(),
             next_batch: 0,
             forwards,
@@ -257,6 +260,7 @@ impl ControlPlane {
             }
             Input::SnapshotSent(to, complete) => self.step_raft(now, raft::Input::SnapshotSent(to, complete), out),
             Input::Persisted(id) => self.step_raft(now, raft::Input::Persisted(id), out),
+            Input::Reserve(percent) => self.note_reserve(now, Reserve(percent), out),
             Input::Submit(id, transaction) => self.submit(now, id, transaction, out),
             Input::Read(id) => self.step_raft(now, raft::Input::ReadIndex(id), out),
             Input::Answered(id, response) => {

@@ -18,6 +18,7 @@ mod node_feed;
 mod output;
 mod peer;
 mod recovery;
+mod reserve;
 
 pub use action::ActionId;
 pub use autopilot::AutopilotOptions;

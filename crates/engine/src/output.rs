@@ -17,6 +17,8 @@ pub enum Settled {
     /// Too much waits here already, or this member's disk does not answer: nothing was done, and nothing will be. It can be tried again later,
     /// or at another member.
     Busy,
+    /// This member's disk is full, and the log keeps its reserve for deletions and small updates. The proposal will never take effect.
+    DiskFull,
     /// The outcome is unknown: the leader died before its receipt, or this member lagged too far.
     Unknown,
 }

@@ -209,8 +209,13 @@ fn callers_runtime() -> Result<Handle, Error> {
 /// The folder for files while they are fetched: on the same file system as the images. Leftovers of a dead process are garbage.
 fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
     let dir = state.join("fetching");
-    files::remove_dir(&dir).map_err(Error::io("empty", &dir))?;
+    // The folder itself stays, because a full disk could not create it again.
     files::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
+    let remove = |entry: std::fs::DirEntry| {
+        if entry.file_type()?.is_dir() { files::remove_dir(&entry.path()) } else { std::fs::remove_file(entry.path()) }
+    };
+    let emptied = std::fs::read_dir(&dir).and_then(|mut entries| entries.try_for_each(|entry| remove(entry?)));
+    emptied.map_err(Error::io("empty", &dir))?;
     Ok(dir)
 }
 

@@ -9,6 +9,7 @@ use http::Method;
 use crate::args::{Docker, Down, Which};
 use crate::command::up::docker_socket;
 use crate::connection::{self, Connection};
+use crate::full_disk;
 use crate::kubeconfig::{self, Entry, Owner};
 use crate::server_file;
 use crate::terminal::{ask, note, say};
@@ -51,11 +52,11 @@ pub(crate) async fn run(down: Down) -> Result<()> {
             server_file::running(&directory).await?;
         }
         for (context, _) in kubeconfig::find(&path)?.into_iter().filter(|(_, other)| other.is_same(entry)) {
-            kubeconfig::remove(&path, &context)?;
+            full_disk::tolerate(kubeconfig::remove(&path, &context), &path, "The context stays.")?;
         }
     }
     if let Some(context) = kubeconfig::context_of_owner(&path, &Owner::new(Some(&data_dir)))? {
-        kubeconfig::remove(&path, &context)?;
+        full_disk::tolerate(kubeconfig::remove(&path, &context), &path, "The context stays.")?;
     }
     say(if running.is_some() { "Coracle has stopped on this machine." } else { "No cluster was running." });
     if down.delete_data {

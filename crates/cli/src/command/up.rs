@@ -14,6 +14,7 @@ use crate::args::{Audit, Docker, HostNetwork, Network, Up};
 use crate::background;
 use crate::connection::{self, Connection};
 use crate::descriptions;
+use crate::full_disk;
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::progress;
@@ -321,8 +322,10 @@ async fn serve(
         *lock = Some(ServerLock::take(directory, &entry.servers)?);
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
-    let written = kubeconfig::write(&path, &entry, &Owner::new(data_dir))?;
-    *context = Some((path.clone(), written.context.clone()));
+    let owner = Owner::new(data_dir);
+    let advice = "An earlier context still works; without one, use `coracle kubeconfig --print --data-dir DIR`.";
+    let written = full_disk::tolerate(kubeconfig::write(&path, &entry, &owner), &path, advice)?;
+    *context = written.as_ref().map(|written| (path.clone(), written.context.clone()));
     say(&format!("Coracle {} serves Kubernetes at {}.", env!("CARGO_PKG_VERSION"), entry.server));
     for (id, server) in others {
         say(&format!("Member {id} serves it at {server}."));
@@ -350,10 +353,19 @@ async fn serve(
     let mut stop = std::pin::pin!(stop);
     let mut announcing = std::pin::pin!(announce_members(cluster));
     let work = async {
-        import(&connection, manifests).await?;
-        apply(&connection, manifests).await?;
-        progress::until_ready(&connection, &manifests.objects, std::future::pending()).await?;
-        if let Err(error) = reach(&connection, &entry.server, Some((up, &path, &written))).await {
+        let applied = async {
+            import(&connection, manifests).await?;
+            apply(&connection, manifests).await
+        };
+        let applied = match data_dir {
+            Some(directory) => full_disk::tolerate(applied.await, directory, "Not all manifests are applied.")?,
+            None => Some(applied.await?),
+        };
+        if applied.is_some() {
+            progress::until_ready(&connection, &manifests.objects, std::future::pending()).await?;
+        }
+        let kubectl = written.as_ref().map(|written| (up, &*path, written));
+        if let Err(error) = reach(&connection, &entry.server, kubectl).await {
             note(&format!("The cluster did not list its Services ({error}); `coracle status` shows them."));
         }
         anyhow::Ok(())
@@ -368,7 +380,7 @@ async fn serve(
         () = stop => {}
         () = announcing => {}
         () = cluster.take_orders() => {}
-        () = follow_members(&connection, &path, &written.context, &entry) => {}
+        () = follow_members(&connection, &path, written, (&entry, &owner)) => {}
     }
     stopped(cluster, data_dir)
 }
@@ -418,8 +430,20 @@ async fn invitation(connection: &Connection, data_dir: Option<&Path>) -> Result<
     Ok(token)
 }
 
-/// Keeps the servers of all members in the kubeconfig, for ever.
-async fn follow_members(connection: &Connection, path: &Path, context: &str, entry: &Entry) {
+/// Keeps the servers of all members in the kubeconfig, for ever. First writes the context, if a full disk prevented that.
+async fn follow_members(
+    connection: &Connection,
+    path: &Path,
+    mut written: Option<Written>,
+    (entry, owner): (&Entry, &Owner),
+) {
+    let context = loop {
+        if let Some(written) = &written {
+            break &written.context;
+        }
+        tokio::time::sleep(MEMBERS_INTERVAL).await;
+        written = kubeconfig::write(path, entry, owner).ok();
+    };
     let mut known = Vec::new();
     loop {
         if let Ok(members) = super::members::read(connection).await {

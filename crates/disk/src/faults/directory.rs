@@ -92,7 +92,7 @@ fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
     let mut log = open(&directory, Some(ID))?.log;
     let hard_state = Some(HardState { term: 1, ..HardState::default() });
     log.commit(directory.sealer(), &[WalBatch { hard_state, ..WalBatch::default() }])
-        .map_err(|error| Error::file("write", &directory.log_path(), error))?;
+        .map_err(|error| Error::file("write", &directory.log_path(), std::io::Error::other(error)))?;
     Ok(texts)
 }
 

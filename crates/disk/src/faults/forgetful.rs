@@ -77,6 +77,11 @@ impl Forgetful {
         state.fault = Some((state.operations + operation, fault));
     }
 
+    /// Frees a full disk.
+    pub(crate) fn make_room(&self) {
+        self.lock_state().condition = None;
+    }
+
     /// How many operations have changed the disk.
     pub(super) fn operations(&self) -> u64 {
         self.lock_state().operations
@@ -350,6 +355,20 @@ impl File for Open {
             state.enter_whole()?;
             file(state, node).set_length(length as usize);
             Ok(())
+        })
+    }
+
+    fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()> {
+        self.with(|state, node| {
+            state.enter_whole()?;
+            let (now, wanted) = (file(state, node).now.len(), (offset + length) as usize);
+            if wanted <= now {
+                return Ok(());
+            }
+            let full = state.is_full();
+            let reached = if full { wanted.min(now + std::mem::take(&mut state.room) as usize) } else { wanted };
+            file(state, node).set_length(reached);
+            if reached < wanted { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
         })
     }
 

@@ -82,6 +82,9 @@ impl Member {
                         _ => *sender = None,
                     }
                 }
+                // The log would wait for space until the member stops.
+                Event::Reserve(0) => *sender = None,
+                Event::Reserve(_) => {}
                 Event::Failed(why) => *failed.borrow_mut() = Some(why),
                 other => panic!("the log tells {other:?}"),
             }

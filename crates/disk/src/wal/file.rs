@@ -4,6 +4,8 @@
 //! Each record is sealed for its number, so that none can be changed, moved or stand in for another. Behind the last one there are
 //! zeros, written ahead: a write that does not make the file longer is durable sooner. A crash can leave the last record unfinished,
 //! which was never called durable and is passed over. This module does not interpret the entries.
+//!
+//! The file also holds a reserve: allocated space after the last record, which no other writer of the disk can take.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -12,9 +14,9 @@ use std::sync::Arc;
 
 use coracle_raft::{Restored, SnapshotMark, WalBatch};
 
-use super::frame::{SECTOR, Scan, frame};
+use super::frame::{SECTOR, Scan, frame, unmark};
 use super::records::{self, Head};
-use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of};
+use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of, is_full};
 use crate::seal::Sealer;
 
 /// The first bytes of the file, before its format number.
@@ -24,6 +26,24 @@ pub(super) const FORMAT: u8 = 6;
 /// How far ahead zeros are written, in bytes. Every write meanwhile waits for them, and all members of a group get there with the same
 /// entry. A quarter of a MiB takes about a millisecond, and more at once is not cheaper.
 const AHEAD: u64 = 256 << 10;
+/// The allocated bytes that the log keeps after its last record. They hold the two entries that may be in flight when the disk fills,
+/// and about a thousand deletions of pods.
+#[cfg(not(test))]
+const RESERVE: u64 = 8 << 20;
+/// The tests' disk is in memory, and copies whole files.
+#[cfg(test)]
+const RESERVE: u64 = 64 << 10;
+
+/// Why batches were not written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommitError {
+    /// The disk is full, and the reserve is too small for them. The log is unchanged, so the caller may try again.
+    #[error("the disk is full")]
+    Full,
+    /// The disk has failed. Nothing more may be written.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// Why a log cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +112,10 @@ pub struct LogFile {
     next: u64,
     end: u64,
     ahead: u64,
+    /// The end of the file's allocated space.
+    length: u64,
+    /// How many bytes of a torn record follow `end`, until the log is settled.
+    torn: u64,
     /// The terms of entries by their first index, for naming the base of a compacted log.
     terms: VecDeque<(u64, u64)>,
 }
@@ -120,6 +144,8 @@ impl LogFile {
             next: 1,
             end: 0,
             ahead: 0,
+            length: 0,
+            torn: 0,
             terms: VecDeque::new(),
         }
     }
@@ -173,7 +199,7 @@ impl LogFile {
             }
             last = Some((offset, sealed));
         }
-        self.end = scan.at;
+        (self.end, self.length, self.torn) = (scan.at, scan.length, scan.written - scan.at);
         self.unsettled = last.map(|(offset, sealed)| frame(&sealed).map(|frame| (offset, frame))).transpose()?;
         let head = Head {
             member: head.member,
@@ -191,23 +217,64 @@ impl LogFile {
     /// record in its memory, and believes that it is on the disk. A sync writes it only after a rewrite.
     pub(super) fn settle(&mut self) -> io::Result<()> {
         let mut file = self.files.open(&self.path, Access::Change)?;
-        // Any bytes after the end belong to a record that was never durable.
-        file.set_length(self.end)?;
+        // A failed sync may have lost the length, too. A shorter file would give the reserve away.
+        file.set_length(self.length)?;
         if let Some((offset, record)) = &self.unsettled {
             file.seek(SeekFrom::Start(*offset))?;
             file.write_all(record)?;
         }
-        self.ahead = self.end;
-        self.out = Some(file);
-        self.reach(self.end + 1)?;
+        // Any bytes after the end belong to a record that was never durable.
+        let mut torn = Vec::new();
+        let mut input = self.files.open(&self.path, Access::Read)?;
+        input.seek(SeekFrom::Start(self.end))?;
+        input.take(self.torn).read_to_end(&mut torn)?;
+        unmark(&mut torn);
+        file.seek(SeekFrom::Start(self.end))?;
+        file.write_all(&torn)?;
+        file.sync()?;
+        // A copied file may have holes in the place of its reserve.
+        match file.allocate(self.end, RESERVE) {
+            Err(error) if !is_full(&error) => return Err(error),
+            _ => self.length = file.length()?,
+        }
+        (self.ahead, self.torn, self.out) = (self.end, 0, Some(file));
         // The file may have got its name just before that process was killed.
         self.files.sync_folder(folder_of(&self.path))?;
         self.unsettled = None;
         Ok(())
     }
 
-    /// Writes batches, in order and at once. They are durable when it returns; after an error nothing more may be written.
-    pub(crate) fn commit(&mut self, sealer: &Sealer, batches: &[WalBatch]) -> io::Result<()> {
+    /// Restores the reserve as far as the disk allows, and returns how much of it is there, from 1 to 100 percent.
+    pub(super) fn replenish(&mut self) -> io::Result<u8> {
+        if self.end == 0 {
+            // The first commit creates the file with its reserve.
+            return Ok(100);
+        }
+        if self.out.is_none() {
+            self.settle()?;
+        }
+        self.grow(self.end + RESERVE)?;
+        Ok(((self.length - self.end).min(RESERVE) * 100 / RESERVE).max(1) as u8)
+    }
+
+    /// Allocates the file up to a place, or until the disk is full. It takes small steps, to use the last free space too.
+    fn grow(&mut self, until: u64) -> io::Result<()> {
+        while self.length < until {
+            let from = self.length;
+            match self.out()?.allocate(from, AHEAD) {
+                Ok(()) => self.length += AHEAD,
+                Err(error) if is_full(&error) => {
+                    self.length = self.out()?.length()?;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes batches, in order and at once. They are durable when it returns.
+    pub(crate) fn commit(&mut self, sealer: &Sealer, batches: &[WalBatch]) -> Result<(), CommitError> {
         if self.end == 0 {
             self.begin(sealer, self.head.clone())?;
         } else if self.out.is_none() {
@@ -215,6 +282,10 @@ impl LogFile {
         }
         let frame = frame(&sealer.seal(&purpose(self.next), &records::encode(batches)))?;
         let offset = self.end;
+        self.grow(offset + frame.len() as u64 + RESERVE)?;
+        if offset + frame.len() as u64 > self.length {
+            return Err(CommitError::Full);
+        }
         self.reach(offset + frame.len() as u64)?;
         let out = self.out()?;
         out.seek(SeekFrom::Start(offset))?;
@@ -355,6 +426,7 @@ impl LogFile {
         }
         // With room for the next records: a disk that has none keeps the log that it has.
         file.write_all(&vec![0; AHEAD as usize])?;
+        file.allocate(end + AHEAD, RESERVE)?;
         file.sync()?;
         Ok(New { file, number, begin, end })
     }
@@ -364,16 +436,18 @@ impl LogFile {
         self.files.sync_folder(folder_of(&self.path))?;
         self.next = self.places.back().map_or(new.number, |place| place.number) + 1;
         (self.end, self.ahead, self.out, self.unsettled) = (new.end, new.end + AHEAD, Some(new.file), None);
+        (self.length, self.torn) = (self.ahead + RESERVE, 0);
         Ok(())
     }
 
-    /// Has zeros, durable, up to a place at least.
+    /// Has zeros, durable, up to a place at least. The place is within the allocated space.
     fn reach(&mut self, until: u64) -> io::Result<()> {
         if until <= self.ahead {
             return Ok(());
         }
         let from = self.ahead;
-        let zeros = vec![0; usize::try_from((until - from).next_multiple_of(AHEAD)).unwrap_or(usize::MAX)];
+        let length = (until - from).next_multiple_of(AHEAD).min(self.length - from);
+        let zeros = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
         let out = self.out()?;
         out.seek(SeekFrom::Start(from))?;
         out.write_all(&zeros)?;

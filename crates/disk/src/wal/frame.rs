@@ -36,6 +36,14 @@ pub(super) fn frame(sealed: &[u8]) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
+/// Clears the marks of whole sectors, so that no later record can be completed by them. Only one byte of a sector changes, so a power
+/// cut leaves nothing that looks like damage.
+pub(super) fn unmark(sectors: &mut [u8]) {
+    for sector in sectors.chunks_exact_mut(SECTOR) {
+        sector[BODY] = 0;
+    }
+}
+
 /// How many bytes a record of this length has in the file.
 fn framed(length: usize) -> usize {
     (HEAD + length).div_ceil(BODY) * SECTOR
@@ -49,14 +57,17 @@ pub(super) struct Scan {
     pub(super) at: u64,
     /// How far the input was read.
     read: u64,
-    length: u64,
+    /// The end of the last sector that is not all zeros.
+    pub(super) written: u64,
+    pub(super) length: u64,
 }
 
 impl Scan {
     /// Begins with the first sector of a file, which is returned.
     pub(super) fn begin(file: Box<dyn File>) -> Result<(Self, [u8; SECTOR]), ReadError> {
         let length = file.length()?;
-        let mut scan = Self { input: BufReader::with_capacity(BUFFER, file), at: SECTOR as u64, read: 0, length };
+        let input = BufReader::with_capacity(BUFFER, file);
+        let mut scan = Self { input, at: SECTOR as u64, read: 0, written: 0, length };
         let first = scan.sector()?.ok_or_else(|| ReadError::Damaged("it is too short to be a log".into()))?;
         Ok((scan, first))
     }
@@ -109,6 +120,9 @@ impl Scan {
         let mut sector = [0; SECTOR];
         self.input.read_exact(&mut sector)?;
         self.read += SECTOR as u64;
+        if sector != [0; SECTOR] {
+            self.written = self.read;
+        }
         Ok(Some(sector))
     }
 }

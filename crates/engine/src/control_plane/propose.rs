@@ -9,6 +9,7 @@ use coracle_store::{Entry, Transaction};
 
 use super::ControlPlane;
 use crate::peer::FORWARDED_MAX;
+use crate::reserve::Reserve;
 use crate::{Output, PeerMessage, ProposalId, Settled};
 
 /// The most bytes of transactions in one entry, and the most uncommitted entries of this member. Later transactions
@@ -95,10 +96,27 @@ impl ControlPlane {
         let stale = transaction.term.is_some() && transaction.term != self.leading;
         if stale {
             out.push(Output::Settled(id, Settled::NotLeader));
+        } else if !self.reserve.admits(&self.view, &transaction) {
+            out.push(Output::Settled(id, Settled::DiskFull));
         } else if self.is_busy(now) || !self.forwards.has_room() {
             out.push(Output::Settled(id, Settled::Busy));
         } else {
             self.pending.push(Pending { origin: Origin::Own(id), transaction, since: now.mono });
+        }
+    }
+
+    /// Refuses the waiting transactions that may not use the reserve. A leader whose disk has just filled lets another member lead.
+    pub(super) fn note_reserve(&mut self, now: Now, reserve: Reserve, out: &mut Vec<Output>) {
+        let before = std::mem::replace(&mut self.reserve, reserve);
+        for pending in std::mem::take(&mut self.pending).waiting {
+            if reserve.admits(&self.view, &pending.transaction) {
+                self.pending.push(pending);
+            } else {
+                give_up(pending.origin, Settled::DiskFull, out);
+            }
+        }
+        if before == Reserve::WHOLE && reserve != Reserve::WHOLE && self.leading.is_some() {
+            self.step_raft(now, raft::Input::HandOver, out);
         }
     }
 
@@ -116,7 +134,7 @@ impl ControlPlane {
         transactions: Vec<(u64, Transaction)>,
         out: &mut Vec<Output>,
     ) {
-        let mut numbers = Vec::new();
+        let (mut numbers, mut lacks_space) = (Vec::new(), false);
         for (number, transaction) in transactions {
             // A duplicate gets no answer, because the first copy got one.
             if !self.accepted.is_new(term, from, boot, number) {
@@ -124,12 +142,19 @@ impl ControlPlane {
             }
             if self.leading != Some(term) || self.is_busy(now) || transaction.term.is_some() {
                 numbers.push(number);
+            } else if !self.reserve.admits(&self.view, &transaction) {
+                numbers.push(number);
+                lacks_space = true;
             } else {
                 let origin = Origin::Peer(from, boot, number);
                 self.pending.push(Pending { origin, transaction, since: now.mono });
             }
         }
         decline(from, boot, numbers, out);
+        // The sender has admitted the transaction, so its disk has more space.
+        if lacks_space && self.membership().voters.contains(&from) {
+            self.step_raft(now, raft::Input::TransferLead(from), out);
+        }
     }
 
     /// Proposes or forwards the waiting transactions.

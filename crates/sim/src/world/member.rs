@@ -282,6 +282,7 @@ impl World {
                     Settled::Applied(outcome) => Proposed::Settled(outcome),
                     Settled::NotLeader => return self.not_led(from),
                     Settled::Busy => Proposed::Unsettled(unavailable("too many changes wait for the log; try again")),
+                    Settled::DiskFull => unreachable!("a simulated disk reports no reserve"),
                     Settled::Unknown => Proposed::Unsettled(timed_out()),
                 };
                 self.settled(from, outcome);

@@ -1,5 +1,6 @@
 //! A record that the power cut short at any byte and any sector, and a log that finds no room.
 
+use std::cell::RefCell;
 use std::path::Path;
 
 use coracle_raft::LogEntry;
@@ -161,4 +162,34 @@ fn a_log_whose_process_was_killed_while_it_was_shortened_keeps_what_the_next_one
         let raft = open(&directory(), None).unwrap().found.unwrap().raft;
         assert_eq!(raft.hard_state.commit, 3, "operation {operation}");
     }
+}
+
+#[test]
+fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
+    let case = Case::of(3_000);
+    // The power cut that precedes the start has torn the last record.
+    let torn = case.record().end - SECTOR;
+    case.disk.put(&case.directory.log_path(), &[&case.after[..torn], &case.before[torn..]].concat());
+    case.disk.fail_at(1, Fault::NoRoom);
+    let mut log = open(&case.directory, Some(ID)).unwrap().log;
+    let (sender, queue) = channel();
+    let send = move |index| sender.send((PersistId(index), batch(index, 10_000))).unwrap();
+    send(2);
+    let (send, events) = (RefCell::new(Some(send)), RefCell::new(Vec::new()));
+    run(&case.directory, &mut log, &queue, &|event| {
+        let has_waited = events.borrow().contains(&Event::Reserve(0));
+        match event {
+            Event::Reserve(0) => case.disk.make_room(),
+            Event::Persisted(_) if has_waited => drop(send.take()),
+            Event::Persisted(PersistId(index)) => send.borrow().as_ref().unwrap()(index + 1),
+            _ => {}
+        }
+        events.borrow_mut().push(event);
+    });
+    let events = events.into_inner();
+    let [.., Event::Reserve(0), Event::Reserve(100), Event::Persisted(last)] = events[..] else { panic!("{events:?}") };
+    let on_reserve = events.iter().skip_while(|event| !matches!(event, Event::Reserve(_)));
+    assert!(on_reserve.filter(|event| matches!(event, Event::Persisted(_))).count() > 5, "{events:?}");
+    case.disk.cut_power();
+    assert_eq!(case.found() as u64, last.0);
 }

@@ -108,3 +108,20 @@ fn a_log_that_grows_slowly_gets_a_snapshot_before_it_is_full() {
     let outputs = alone.plane.step(alone.now.after(crate::control_plane::SNAPSHOT_EARLY_AFTER), Input::Tick);
     assert!(outputs.iter().any(|output| matches!(output, Output::SaveSnapshot { .. })));
 }
+
+#[test]
+fn waiting_transactions_do_not_use_the_reserve_of_a_disk_that_has_just_filled() {
+    let mut alone = Alone::new();
+    alone.hangs = true;
+    (0..5).for_each(|number| alone.write(number));
+    alone.step(Input::Reserve(90));
+    alone.write(5);
+    let refused = alone.settled.iter().filter(|(_, settled)| **settled == Settled::DiskFull);
+    assert_eq!(refused.map(|(number, _)| *number).collect::<Vec<_>>(), [2, 3, 4, 5]);
+    alone.hangs = false;
+    let owed = alone.owed.take().expect("the disk was given something");
+    alone.step(Input::Persisted(owed));
+    alone.step(Input::Reserve(100));
+    alone.write(6);
+    assert!(matches!(alone.settled[&6], Settled::Applied(Ok(_))));
+}

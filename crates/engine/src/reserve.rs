@@ -1,0 +1,114 @@
+//! Which transactions may use the log's reserve while the disk is full.
+//!
+//! Deletions free the disk, so they come first. The rule reads only the transaction, and so it holds for clients and controllers alike.
+
+use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS};
+use coracle_api::settings::SETTINGS;
+use coracle_store::{Transaction, View, Write};
+
+use crate::{CLUSTERS, MEMBERS};
+
+/// The most bytes of ordinary updates in a transaction on a full disk: enough for a pod's status, or to scale a workload down.
+const UPDATE_BYTES_MAX: usize = 16 << 10;
+/// The part of the reserve that only essential writes may use, in percent.
+const ESSENTIAL_PERCENT: u8 = 50;
+
+/// How much of the log's reserve is left, in percent. It is below 100 only while the disk is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reserve(pub(crate) u8);
+
+impl Reserve {
+    pub(crate) const WHOLE: Self = Self(100);
+
+    /// Whether a transaction may enter the log.
+    pub(crate) fn admits(self, view: &View, transaction: &Transaction) -> bool {
+        if self == Self::WHOLE {
+            return true;
+        }
+        let (mut has_essential, mut bytes) = (false, 0);
+        for write in &transaction.writes {
+            match write {
+                _ if is_essential(view, write) => has_essential = true,
+                Write::Put { key, .. } if view.object(key).is_none() => return false,
+                Write::Put { body, .. } => bytes += body.len(),
+                Write::Delete { .. } => {}
+            }
+        }
+        bytes <= UPDATE_BYTES_MAX && (has_essential || self.0 >= ESSENTIAL_PERCENT)
+    }
+}
+
+/// Whether a write is a step of a deletion, or keeps a record that a member writes at its start.
+fn is_essential(view: &View, write: &Write) -> bool {
+    let Write::Put { key, body, attributes } = write else { return true };
+    // A volume is released before it is deleted.
+    if [NODES, MEMBERS, CLUSTERS, SETTINGS, PERSISTENT_VOLUMES].contains(&key.resource) {
+        return true;
+    }
+    let Some(old) = view.object(key) else { return false };
+    let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else { return false };
+    let (old, new) = (old.metadata(), new.metadata());
+    // Pods and namespaces report their end in their status before they go.
+    new.deletion_timestamp.is_some()
+        && (new.deletion_timestamp != old.deletion_timestamp
+            || new.finalizers.len() < old.finalizers.len()
+            || [PODS, NAMESPACES].contains(&key.resource))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::resources::CONFIG_MAPS;
+    use coracle_api::{Attributes, GroupResource, ObjectKey, canonical_json};
+    use coracle_base::Timestamp;
+    use coracle_store::{Entry, Store, StoreOptions};
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const LARGE: usize = UPDATE_BYTES_MAX + 1;
+
+    fn put(resource: GroupResource, name: &str, mut metadata: Value, bytes: usize) -> Write {
+        metadata["name"] = name.into();
+        let body = canonical_json(&json!({"metadata": metadata, "data": {"a": "b".repeat(bytes)}})).into();
+        Write::Put { key: ObjectKey::new(resource, "", name), body, attributes: Attributes::new() }
+    }
+
+    fn going(finalizers: &[&str]) -> Value {
+        json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers})
+    }
+
+    #[test]
+    fn a_full_disk_takes_deletions_to_the_end_and_small_updates_to_the_middle_of_the_reserve() {
+        let map = |name, metadata, bytes| put(CONFIG_MAPS, name, metadata, bytes);
+        let mut store = Store::new(StoreOptions::default());
+        let writes =
+            vec![map("kept", json!({}), 1), map("going", going(&["a/b", "c/d"]), 1), put(PODS, "going", going(&[]), 1)];
+        let transactions = vec![Transaction { writes, ..Transaction::default() }];
+        store.apply(1, &Entry { time: Timestamp::EPOCH, transactions });
+        let delete = || Write::Delete { key: ObjectKey::new(CONFIG_MAPS, "", "going") };
+        // The lowest of these percentages at which the writes are admitted.
+        let percentages = [100, 99, 50, 49, 0];
+        for (what, writes, lowest) in [
+            ("a creation", vec![map("new", json!({}), 1)], 100),
+            ("a large update", vec![map("kept", json!({}), LARGE)], 100),
+            ("a small update", vec![map("kept", json!({}), 2)], 50),
+            ("a deletion", vec![delete()], 0),
+            ("a deletion with a small update", vec![delete(), map("kept", json!({}), 2)], 0),
+            ("a deletion with a creation", vec![delete(), map("new", json!({}), 1)], 100),
+            ("the start of a deletion", vec![map("kept", going(&["a/b"]), LARGE)], 0),
+            ("the removal of a finalizer", vec![map("going", going(&["a/b"]), LARGE)], 0),
+            ("another change of a terminating object", vec![map("going", going(&["a/b", "c/d"]), LARGE)], 100),
+            ("the status of a terminating pod", vec![put(PODS, "going", going(&[]), LARGE)], 0),
+            ("a node's registration", vec![put(NODES, "new", json!({}), 1)], 0),
+        ] {
+            let transaction = Transaction { writes, ..Transaction::default() };
+            for percent in percentages {
+                assert_eq!(
+                    Reserve(percent).admits(&store.view(), &transaction),
+                    percent >= lowest,
+                    "{what}, {percent} %"
+                );
+            }
+        }
+    }
+}
