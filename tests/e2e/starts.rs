@@ -15,6 +15,8 @@ tests! {
     a_new_toleration_comes_with_a_note_about_the_pods_that_exist: [],
     commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
     up_and_down_work_with_any_server_file_that_a_power_cut_leaves: [],
+    a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neither: [],
+    down_does_not_stop_the_machine_of_a_copied_kubeconfig: [Namespaces],
     down_deletes_no_data_of_another_running_cluster: [],
     down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
     down_deletes_no_data_of_another_stopped_cluster: [],
@@ -130,11 +132,39 @@ fn up_and_down_work_with_any_server_file_that_a_power_cut_leaves() {
     assert!(cluster.ended().success());
 }
 
+fn a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neither() {
+    let mut main = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    use_by_default(&main, &main);
+    let mut second = Cluster::elsewhere().in_memory();
+    std::os::unix::fs::symlink(main.kubeconfig(), second.kubeconfig()).expect("a link is made");
+    let listen = format!("{}:0", second.ip());
+    second.begin(program(second.directory()), &["up", "--unattended", "--nodes", "0", "--listen", &listen]);
+    let command = eventually("it names the command", || {
+        let output = second.output();
+        let line = output.lines().find(|line| line.ends_with("` stops it."));
+        line.and_then(|line| line.split('`').nth(1)).map(str::to_owned).ok_or(output.clone())
+    });
+    assert!(main.coracle(&["down"]).fails().starts_with("error: 2 clusters run on this machine"));
+    main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>()).ok();
+    assert!(second.ended().success() && main.has_ended().is_none());
+}
+
+fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {
+    let (hosts, mut server, laptop) = (Hosts::new(2), Cluster::elsewhere().in_memory(), Cluster::elsewhere());
+    up_on(&hosts, &mut server, &["--nodes", "0", "--listen", "10.77.0.1:6443"]);
+    std::fs::copy(server.kubeconfig(), laptop.kubeconfig()).expect("the file is copied");
+    assert_eq!(hosts.run_on(1, &laptop, &["down"]).ok(), "No cluster was running.\n");
+    let named = hosts.run_on(1, &laptop, &["down", "--context", "coracle"]).fails();
+    assert!(named.contains("which no process of this machine serves"), "{named}");
+    assert!(server.has_ended().is_none());
+}
+
 fn down_deletes_no_data_of_another_running_cluster() {
     let (kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
     use_by_default(&named, &kept);
-    let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
-    assert!(refused.starts_with("error: another cluster runs on "), "{refused}");
+    let down = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).ok();
+    assert_eq!(down, "Coracle has stopped on this machine.\n");
+    kept.get("/api/v1/namespaces");
     assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
 }
 
@@ -154,8 +184,8 @@ fn down_deletes_no_data_of_another_stopped_cluster() {
     let (mut kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
     use_by_default(&named, &kept);
     kept.signal("INT");
-    let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
-    assert!(refused.contains("belongs to another cluster than the kubeconfig's"), "{refused}");
+    let down = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).ok();
+    assert_eq!(down, "Coracle has stopped on this machine.\n");
     assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
 }
 

@@ -406,6 +406,9 @@ pub(crate) struct Down {
     /// Do not ask
     #[arg(short = 'y', long)]
     pub(crate) yes: bool,
+    /// The cluster's context, where several clusters run on this machine
+    #[arg(long, value_name = "NAME", conflicts_with = "data_dir", help_heading = "Which cluster")]
+    pub(crate) context: Option<String>,
     #[command(flatten)]
     pub(crate) which: Which,
 }

@@ -13,8 +13,8 @@ use crate::manifest::fingerprint;
 use crate::terminal::{interrupted, say};
 use crate::{connection, full_disk, server_file};
 
-/// The line after which the user gets the terminal back.
-pub(crate) const SETTLED: &str = "Coracle runs in the background; `coracle down` stops it.";
+/// The beginning of the line after which the user gets the terminal back.
+const SETTLED: &str = "Coracle runs in the background;";
 /// The prefix of the `owner` of a cluster in memory.
 pub(crate) const IN_MEMORY: &str = "/memory";
 /// How often the file is read during the start.
@@ -48,7 +48,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
                 Some(error) => failure = Some(error.to_owned()),
                 None => say(text),
             }
-            if text == SETTLED {
+            if text.starts_with(SETTLED) {
                 say(&format!("Its output goes to {}.", path.display()));
                 return Ok(());
             }
@@ -76,6 +76,11 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             bail!("the start goes on in process {}; its output is in {}", child.id(), path.display());
         }
     }
+}
+
+/// Gives the user the terminal back. `down` is the command that stops this cluster.
+pub(crate) fn settle(down: &str) {
+    say(&format!("{SETTLED} `{down}` stops it."));
 }
 
 /// The file is outside the data directory, which only a successful start creates.

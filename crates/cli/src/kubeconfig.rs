@@ -73,6 +73,51 @@ impl Owner {
     }
 }
 
+/// The process that wrote a context at its start.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Process {
+    /// Its [`host`]. A context that was copied from another machine has another one.
+    host: String,
+    pid: u32,
+    /// The URLs of its own members. The context's server may be any member of the cluster.
+    servers: Vec<String>,
+}
+
+/// Identifies this boot of this machine, and the namespaces in which process ids and loopback addresses have their meaning.
+fn host() -> String {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| {
+        // Other systems have no such file.
+        let name = std::process::Command::new("hostname").output();
+        name.map(|name| String::from_utf8_lossy(&name.stdout).into_owned()).unwrap_or_default()
+    });
+    let [network, processes] =
+        ["net", "pid"].map(|kind| fs::read_link(format!("/proc/self/ns/{kind}")).unwrap_or_default());
+    format!("boot={},{},{}", boot.trim(), network.display(), processes.display())
+}
+
+/// A context of Coracle.
+#[derive(Clone, Debug)]
+pub(crate) struct Context {
+    pub(crate) name: String,
+    pub(crate) entry: Entry,
+    /// `None` if no start wrote the context.
+    pub(crate) owner: Option<Owner>,
+    process: Option<Process>,
+}
+
+impl Context {
+    /// Whether a process of this machine wrote the context, since the last boot.
+    pub(crate) fn is_from_here(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.host == host())
+    }
+
+    /// The addresses of that process, if it still runs.
+    pub(crate) fn running_here(&self) -> Option<Entry> {
+        let process = self.process.as_ref().filter(|process| self.is_from_here() && is_running(process.pid))?;
+        Some(Entry { server: process.servers.first()?.clone(), servers: process.servers.clone(), ..self.entry.clone() })
+    }
+}
+
 /// Whether a process of this machine runs. Where that cannot be told, it counts as running.
 fn is_running(pid: u32) -> bool {
     #[cfg(unix)]
@@ -128,8 +173,9 @@ impl Entry {
 
 /// Where a cluster's entry has all its servers: kubectl knows one, and keeps extensions as they are.
 const SERVERS: &str = "servers.coracle.dev";
-/// Where it has its owner, and the context that was the current one before it.
+/// Where it has its owner, its process, and the context that was the current one before it.
 const OWNER: &str = "owner.coracle.dev";
+const PROCESS: &str = "process.coracle.dev";
 const REPLACED: &str = "replaced.coracle.dev";
 
 /// The result of writing a kubeconfig.
@@ -234,7 +280,9 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
         replaced = Some(current.clone()).filter(|current| !current.is_empty());
         config.insert("current-context".into(), context.as_str().into());
     }
-    put_entry(&mut config, &context, entry, Some(owner), replaced.as_deref())?;
+    let servers = if entry.servers.is_empty() { vec![entry.server.clone()] } else { entry.servers.clone() };
+    let process = Process { host: host(), pid: std::process::id(), servers };
+    put_entry(&mut config, &context, entry, (Some(owner), Some(&process)), replaced.as_deref())?;
     save(path, &config)?;
     let current = Some(text(&config, "current-context").to_owned()).filter(|current| *current != context);
     Ok(Written { context, current })
@@ -245,7 +293,8 @@ pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
     let (owner, replaced) = (owner_of(&config, context), replaced_by(&config, context));
-    put_entry(&mut config, context, entry, owner.as_ref(), replaced.as_deref())?;
+    let process = process_of(&config, context);
+    put_entry(&mut config, context, entry, (owner.as_ref(), process.as_ref()), replaced.as_deref())?;
     if text(&config, "current-context").is_empty() {
         config.insert("current-context".into(), context.into());
     }
@@ -256,12 +305,13 @@ fn put_entry(
     config: &mut Map<String, Value>,
     context: &str,
     entry: &Entry,
-    owner: Option<&Owner>,
+    (owner, process): (Option<&Owner>, Option<&Process>),
     replaced: Option<&str>,
 ) -> Result<()> {
     let mut cluster = cluster_of(entry);
     let mut extensions = cluster["extensions"].as_array().cloned().unwrap_or_default();
     extensions.extend(owner.map(|owner| json!({"name": OWNER, "extension": owner})));
+    extensions.extend(process.map(|process| json!({"name": PROCESS, "extension": process})));
     extensions.extend(replaced.map(|replaced| json!({"name": REPLACED, "extension": {"context": replaced}})));
     if !extensions.is_empty() {
         cluster["extensions"] = extensions.into();
@@ -292,6 +342,10 @@ fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result
 /// The owner that a context's cluster names.
 fn owner_of(config: &Map<String, Value>, context: &str) -> Option<Owner> {
     serde_json::from_value(extension(config, context, OWNER)?.clone()).ok()
+}
+
+fn process_of(config: &Map<String, Value>, context: &str) -> Option<Process> {
+    serde_json::from_value(extension(config, context, PROCESS)?.clone()).ok()
 }
 
 /// The context that was the current one before this one.
@@ -351,32 +405,23 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     save(path, &config)
 }
 
-/// The contexts of Coracle's clusters with their entries: first the current one, if it is among them, then `coracle`, then the others.
-pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
+/// The contexts of Coracle's clusters: first the current one, if it is among them, then `coracle`, then the others.
+pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
     let config = read(path)?;
     let current = text(&config, "current-context");
     let is_ours = |name: &&str| *name == CONTEXT || owner_of(&config, name).is_some();
     let mut ours: Vec<&str> = names(&config, "contexts").into_iter().filter(is_ours).collect();
     ours.sort_by_key(|name| (*name != current, *name != CONTEXT));
-    Ok(ours.into_iter().filter_map(|name| Some((name.to_owned(), entry_in(&config, name)?))).collect())
+    let context = |name: &str| {
+        let (owner, process) = (owner_of(&config, name), process_of(&config, name));
+        Some(Context { name: name.to_owned(), entry: entry_in(&config, name)?, owner, process })
+    };
+    Ok(ours.into_iter().filter_map(context).collect())
 }
 
-/// The name of an owner's context, if it has one.
-pub(crate) fn context_of_owner(path: &Path, owner: &Owner) -> Result<Option<String>> {
-    let config = read(path)?;
-    let own = names(&config, "contexts").into_iter().find(|name| owner_of(&config, name).as_ref() == Some(owner));
-    Ok(own.map(str::to_owned))
-}
-
-/// The data directory of a running cluster, as its context names it.
-pub(crate) fn data_dir_of(path: &Path, entry: &Entry) -> Result<Option<PathBuf>> {
-    let config = read(path)?;
-    let is_its = |name: &&str| entry_in(&config, name).is_some_and(|other| other.is_same(entry));
-    let mut owners = names(&config, "contexts").into_iter().filter(is_its).filter_map(|name| owner_of(&config, name));
-    Ok(owners.find_map(|owner| match owner {
-        Owner::DataDir(directory) => Some(directory),
-        Owner::Process(_) => None,
-    }))
+/// The names and entries of [`contexts`].
+pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
+    Ok(contexts(path)?.into_iter().map(|context| (context.name, context.entry)).collect())
 }
 
 /// The name of the context that leads to the same cluster as an entry, by whichever member; `coracle` where there is none yet.

@@ -248,7 +248,7 @@ async fn start(
                     *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
                     // The user may need this terminal to start the other members.
                     if up.background.detach && coracle::last_members(directory).is_ok_and(|others| !others.is_empty()) {
-                        say(background::SETTLED);
+                        background::settle(&down_command(up, data_dir, None));
                     }
                 }
             }
@@ -375,7 +375,11 @@ async fn serve(
         () = announcing.as_mut() => {}
         () = stop.as_mut() => return stopped(cluster, data_dir),
     }
-    say(if up.background.unattended { background::SETTLED } else { "Press Ctrl-C to stop." });
+    if up.background.unattended {
+        background::settle(&down_command(up, data_dir, written.as_ref()));
+    } else {
+        say("Press Ctrl-C to stop.");
+    }
     tokio::select! {
         () = stop => {}
         () = announcing => {}
@@ -383,6 +387,15 @@ async fn serve(
         () = follow_members(&connection, &path, written, (&entry, &owner)) => {}
     }
     stopped(cluster, data_dir)
+}
+
+/// The command that stops this process, and no other cluster of the machine.
+fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> String {
+    match (data_dir, written) {
+        (None, None) => format!("kill {}", std::process::id()),
+        (Some(_), _) if up.which.data_dir.is_none() && up.which.kubeconfig.is_none() => "coracle down".into(),
+        _ => super::down::command(data_dir, written.map(|written| written.context.as_str()), &up.which),
+    }
 }
 
 /// Prints a line when a member joins, is lost or comes back, when the leader changes, and when the majority does. It never ends.
