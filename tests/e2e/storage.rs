@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Docker, Options, eventually};
+use crate::harness::{Cluster, Docker, Options, eventually, machines};
 use crate::tests;
 
 tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
     a_guest_finds_its_folder_again_until_the_claim_is_deleted: [Kubectl],
+    commands_name_the_claims_and_pods_that_they_put_at_risk: [Kubectl, Members(3)],
+    commands_that_end_volumes_in_memory_name_their_claims: [Kubectl],
 }
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
@@ -79,6 +81,57 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
     cluster.kubectl("delete pods,pvc --all");
     cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
     assert!(!folder.exists());
+}
+
+/// Creates the claim `default/data` and the pod `default/db` on a node, and waits for the folder.
+fn claim_on(cluster: &Cluster, node: &str) -> PathBuf {
+    let mut spec = mounting("absent", false);
+    spec["containers"][0]["imagePullPolicy"] = "Never".into();
+    spec["nodeSelector"] = json!({"kubernetes.io/hostname": node});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db"}, "spec": spec});
+    cluster.apply(&format!("---\n{CLAIM}\n---\n{pod}"));
+    cluster.wait("the pod has its node", "/api/v1/namespaces/default/pods/db", |pod| pod["spec"]["nodeName"] == node);
+    cluster.wait("the folder is there", "/api/v1/persistentvolumes", |list| {
+        list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string()
+    });
+    folder(cluster)
+}
+
+fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
+    let [mut first, _second, mut third] = machines::three([
+        &["--name", "first", "--nodes", "0"],
+        &["--name", "second", "--nodes", "0"],
+        &["--name", "third"],
+    ]);
+    let volume = format!("default/data ({})", claim_on(&first, "third").display());
+    third.tell("STOP");
+    // A copy of a member's directory stands for a survivor.
+    first.signal("INT");
+    let mut copy = std::process::Command::new("cp");
+    copy.arg("-a").arg(first.data_dir()).arg(first.path("survivor"));
+    crate::harness::finish(copy).ok();
+    first.start(&["--nodes", "0"]);
+    let recovered = first.coracle(&["recover", "--force-new-cluster", "--data-dir", "survivor"]);
+    assert!(recovered.stderr.ends_with("cannot start:\n  default/data (on third)\n"), "{recovered:?}");
+
+    let removed = first.coracle(&["members", "remove", "third"]);
+    for warning in ["their pods cannot start:\n  default/data\n", "Switch it off first:\n  default/db\n"] {
+        assert!(removed.code == Some(0) && removed.stderr.contains(warning), "{removed:?}");
+    }
+    third.tell("CONT");
+    third.ended();
+    assert!(third.output().contains(&format!("save their files first: {volume}")), "{}", third.output());
+    let refused = third.coracle(&["down", "--delete-data", "--data-dir", &third.data_dir().to_string_lossy()]).fails();
+    assert!(refused.contains(&format!("these claims:\n  {volume}\nerror: nothing was done")), "{refused}");
+}
+
+fn commands_that_end_volumes_in_memory_name_their_claims() {
+    let cluster = Cluster::with(&Options { arguments: &["--members", "3"], memory: true, ..Options::default() });
+    claim_on(&cluster, "coracle-3");
+    for command in [&["members", "stop", "3"][..], &["down"]] {
+        let ran = cluster.coracle(command);
+        assert!(ran.stderr.contains("destroys the files of these claims:\n  default/data\n"), "{ran:?}");
+    }
 }
 
 fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {

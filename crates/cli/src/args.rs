@@ -400,7 +400,7 @@ pub(crate) struct Kubeconfig {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Down {
-    /// Delete the cluster's data too
+    /// Delete the cluster's data too, with the files of its claims
     #[arg(long)]
     pub(crate) delete_data: bool,
     /// Do not ask
@@ -475,7 +475,13 @@ pub(crate) struct Members {
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
     /// Take a member out of the cluster for good; its pods are replaced
-    Remove(OneMember),
+    Remove {
+        #[command(flatten)]
+        one: OneMember,
+        /// Do not ask, even if the member has volumes or may still run pods
+        #[arg(short = 'y', long, help_heading = None::<&str>)]
+        yes: bool,
+    },
     /// Give a member a vote. Two voters are worse than one: the loss of either stops both
     Promote(OneMember),
     /// Stop a member

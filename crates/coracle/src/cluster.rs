@@ -33,9 +33,6 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 const LEAD_WAIT: Duration = Duration::from_secs(10);
 /// How long the controller may take to accept or refuse the names of a CustomResourceDefinition.
 const NAMES_WAIT: Duration = Duration::from_secs(30);
-/// The message for a member that the cluster has removed.
-const REMOVED: &str =
-    "this member was removed from the cluster; to join anew, delete its data: `coracle down --delete-data`";
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
@@ -187,10 +184,15 @@ impl Cluster {
         let mut views = self.process().views.clone();
         match tokio::time::timeout(timeout, views.wait_for(reached)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) if self.was_removed() => Err(Error::new(ErrorKind::Stopped, REMOVED)),
+            Ok(Err(_)) if self.was_removed() => Err(Error::new(ErrorKind::Stopped, self.advice_for_removed())),
             Ok(Err(_)) => Err(Error::new(ErrorKind::Stopped, self.failure().unwrap_or("the cluster has stopped"))),
             Err(_) => Err(Error::new(ErrorKind::Timeout, format!("{what} within {} s", timeout.as_secs_f32()))),
         }
+    }
+
+    /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew, and which claims that destroys.
+    pub fn advice_for_removed(&self) -> String {
+        crate::claims::advice_for_removed(self.site.settings.data_dir.as_deref())
     }
 
     /// The address that HTTPS is served at, when the cluster listens.

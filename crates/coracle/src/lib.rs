@@ -56,6 +56,7 @@ mod auth;
 mod backup;
 mod brain;
 mod builder;
+mod claims;
 mod clock;
 mod cluster;
 mod data_plane;
@@ -94,6 +95,7 @@ mod volumes;
 pub use audit::AuditOptions;
 pub use backup::{BackupSummary, inspect_backup, restore_backup};
 pub use builder::{ClusterBuilder, ClusterClock, Image};
+pub use claims::{LocalVolume, local_volumes};
 pub use cluster::{Cluster, ClusterMember, ClusterResult, MemberStatus, object_path};
 #[cfg(feature = "docker")]
 pub use data_plane::help_host_network;

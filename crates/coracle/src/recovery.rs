@@ -4,10 +4,12 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::attribute;
 use coracle_disk::{DataDirectory, LogFile, MARK, begin_anew, lock};
 use coracle_engine::{MemberRecord, Wants, found_anew};
 use coracle_raft::{EntryKind, MemberId, Membership, Restored, SnapshotMark, SnapshotPointer};
-use coracle_store::{Entry, Store, StoreOptions};
+use coracle_store::{Entry, Store, StoreOptions, View};
 
 use crate::tls::random_token;
 use crate::{Error, ErrorKind, restart};
@@ -32,6 +34,8 @@ pub struct Recovered {
     pub aside: Option<PathBuf>,
     /// Members of the same directory whose data could not be read, and why.
     pub unreadable: Vec<String>,
+    /// The claims whose only copy is on a lost member, each as `NAMESPACE/NAME (on NODE)`.
+    pub stranded: Vec<String>,
 }
 
 /// One member's data.
@@ -117,6 +121,7 @@ fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> 
     // The survivor of a shared directory becomes member 1. A machine's own member keeps its id.
     let first = if survivor_shared { MemberId(1) } else { id };
     let known = MemberRecord::find(&store.view(), id);
+    let stranded = claims_of_others(&store.view(), id);
     let record =
         known.map_or(MemberRecord::voter(first), |known| MemberRecord { id: first, wants: Wants::Voter, ..known });
     let term = raft.hard_state.term.max(last_term) + 1;
@@ -136,7 +141,21 @@ fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> 
         revision: store.view().revision().0,
         aside: None,
         unreadable: Vec::new(),
+        stranded,
     })
+}
+
+/// The claims of the local volumes on all members but one.
+fn claims_of_others(view: &View, survivor: MemberId) -> Vec<String> {
+    let others =
+        MemberRecord::all(view).into_iter().filter(|other| other.id != survivor && other.wants != Wants::Removed);
+    let mut claims = Vec::new();
+    for MemberRecord { name, .. } in others {
+        let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &name);
+        claims.extend(volumes.map(|volume| format!("{} (on {name})", volume.attribute(attribute::CLAIM))));
+    }
+    claims.sort();
+    claims
 }
 
 /// Makes a new key to a data directory, seals everything with it, and forgets the keys before. The cluster must not run.
@@ -167,7 +186,7 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 #[cfg(feature = "docker")]
 pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
     let _locks = coracle_disk::lock_members(directory)?;
-    for folder in ["docker", crate::volumes::VOLUMES] {
+    for folder in ["docker", crate::claims::VOLUMES] {
         let removed = coracle_runtime_docker::remove_files(socket.to_owned(), directory.join(folder)).await;
         removed.map_err(|why| Error::new(ErrorKind::DataDirectory, format!("the files of containers stay: {why}")))?;
     }

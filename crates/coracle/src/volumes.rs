@@ -16,11 +16,10 @@ use coracle_images::files::{create_private_dir, remove_dir};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::claims::{self, VOLUMES};
 use crate::member::{Member, Site};
 use crate::process::Process;
 
-/// The folder of a data directory that holds the volumes.
-pub(crate) const VOLUMES: &str = "volumes";
 /// The wait after a failure, unless a volume changes sooner.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -119,18 +118,28 @@ impl Folders {
             if let Some(folder) =
                 found.filter(|_| has(FOLDER) && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete")
             {
-                self.remove(folder).await?;
+                self.remove(folder.clone()).await?;
+                blocking(move || match fs::remove_file(claims::claim_file(&folder)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                    removed => removed,
+                })
+                .await?;
             }
             return Ok(has(FOLDER).then(|| json!({"uid": uid, "$deleteFromPrimitiveList/finalizers": [FOLDER]})));
         }
         let path = own.to_str().ok_or_else(|| io::Error::other("the data directory's path is not UTF-8"))?.to_owned();
-        match (found, recorded) {
-            (_, None) => blocking(move || make(&own)).await?,
+        let is_current = found.is_some() && found == recorded;
+        let folder = match (found, recorded) {
+            (_, None) => blocking(move || make(&own).map(|()| own)).await?,
             (None, Some(_)) => {
                 return Err(io::Error::other(format!("it is missing: move it to {path}, or delete the claim")));
             }
-            (found, recorded) if found == recorded => return Ok(None),
-            _ => {}
+            (Some(found), Some(_)) => found,
+        };
+        let claim = object.attribute(attribute::CLAIM).to_owned();
+        tokio::task::spawn_blocking(move || claims::record(&folder, &claim)).await?;
+        if is_current {
+            return Ok(None);
         }
         Ok(Some(json!({"uid": uid, "annotations": {FOLDER: path}})))
     }

@@ -99,7 +99,7 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
     };
     match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR])).ok()?.command {
         Command::Members(Members {
-            command: Some(Remove(one) | Promote(one) | Stop(one) | Start(one) | TransferLeader(one)),
+            command: Some(Remove { one, .. } | Promote(one) | Stop(one) | Start(one) | TransferLeader(one)),
             ..
         }) if one.member == CURSOR => own(one.which, "/members", "/name"),
         Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => own(asked.which, "/members", "/name"),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use http::Method;
 
+use super::claims;
 use crate::args::{Docker, Down};
 use crate::command::up::docker_socket;
 use crate::connection::{self, Connection};
@@ -26,12 +27,17 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     let Target { data_dir, running, context } = target::resolve(&down, &path, &default)?;
     let doomed = data_dir.as_deref().filter(|directory| down.delete_data && directory.exists());
     if let Some(directory) = doomed {
+        claims::warn("Deleting the data destroys the files of these claims:", &coracle::local_volumes(directory)?);
         let directory = directory.display();
         if !down.yes && !ask(&format!("Delete the cluster's data in {directory}?")) {
             bail!("nothing was done; say --yes to delete {directory} without being asked");
         }
     }
     if let Some(entry) = &running {
+        if data_dir.is_none() {
+            let claims = claims::local(&Connection::to(entry)?, None).await;
+            claims::warn("The cluster is in memory, so its stop destroys the files of these claims:", &claims);
+        }
         stop(entry, data_dir.as_deref()).await?;
     }
     if let Some(context) = context {

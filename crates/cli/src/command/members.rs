@@ -1,15 +1,17 @@
 //! `coracle members`: lists the members with their status, and changes their roles.
 
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use http::Method;
 use serde_json::Value;
 
+use super::claims;
 use crate::args::{Members, MembersCommand, OneMember, Which};
 use crate::connection::{self, Connection};
 use crate::kubeconfig;
-use crate::terminal::{note, say, table};
+use crate::terminal::{self, note, say, table};
 
 const PATH: &str = "/coracle/v1/members";
 /// The number and interval of the checks whether the other member leads.
@@ -20,10 +22,11 @@ pub(crate) async fn run(members: Members) -> Result<()> {
     match members.command {
         None => list(&members.which).await,
         Some(MembersCommand::TransferLeader(one)) => transfer(id_of(&one).await?, &one.which).await,
-        Some(MembersCommand::Remove(one)) => remove(id_of(&one).await?, &one.which).await,
+        Some(MembersCommand::Remove { one, yes }) => remove(id_of(&one).await?, &one.which, yes).await,
         Some(MembersCommand::Promote(one)) => promote(id_of(&one).await?, &one.which).await,
         Some(MembersCommand::Stop(one)) => {
             let (id, which) = (id_of(&one).await?, one.which);
+            warn_of_stop(&connection::connect(&which).await?, id).await?;
             change("stop", id, &which, &format!("member {id} did not stop"), |member| member["status"].is_null())
                 .await?;
             say(&format!("Member {id} is stopped."));
@@ -148,8 +151,51 @@ async fn transfer(id: u64, which: &Which) -> Result<()> {
     Ok(())
 }
 
-async fn remove(id: u64, which: &Which) -> Result<()> {
+/// Lists the claims that a stop destroys: a member in memory has only temporary volumes.
+async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
+    let members = read(connection).await?;
+    let Some(member) = members.iter().find(|member| member["id"] == id) else { return Ok(()) };
+    let is_in_memory = |status: Value| status["machine"].is_object() && status["machine"]["dataDir"].is_null();
+    // Without a majority a list would only wait.
+    if members.iter().any(|member| member["status"]["role"] == "Leader") {
+        let claims = claims::local(connection, member["name"].as_str()).await;
+        if !claims.is_empty() && connection.get("/coracle/v1/status?namespace=default").await.is_ok_and(is_in_memory) {
+            claims::warn("The member is in memory, so its stop destroys the files of these claims:", &claims);
+        }
+    }
+    Ok(())
+}
+
+/// Lists the claims and pods that a removal puts at risk. Returns whether there are any.
+async fn warn_of_removal(connection: &Connection, id: u64) -> Result<bool> {
+    let members = read(connection).await?;
+    let Some(member) = members.iter().find(|member| member["id"] == id) else { return Ok(false) };
+    let node = text(&member["name"]);
+    let heading = format!("The only copy of these claims is on {node}. After the removal their pods cannot start:");
+    let has_claims = claims::warn(&heading, &claims::local(connection, Some(&node)).await);
+    if !member["status"].is_null() {
+        return Ok(has_claims);
+    }
+    let running = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
+    let path = format!("/api/v1/pods?fieldSelector={}", connection::encode(&running));
+    let pods = claims::items(connection, &path, "pods").await;
+    let pods: Vec<String> = pods.iter().filter_map(|pod| claims::name(&pod["metadata"])).collect();
+    let heading = format!(
+        "{node} does not answer. If it is only cut off, these pods keep running there beside their replacements. Switch it off first:"
+    );
+    Ok(claims::warn(&heading, &pods) || has_claims)
+}
+
+async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     let connection = connection::connect(which).await?;
+    // The removal destroys no file, so a script may go on after the warnings.
+    if warn_of_removal(&connection, id).await?
+        && !yes
+        && std::io::stdin().is_terminal()
+        && !terminal::ask(&format!("Remove member {id} for good?"))
+    {
+        bail!("nothing was done");
+    }
     ask(&connection, "remove", id).await?;
     for _ in 0..LOOKS {
         let members = read(&connection).await?;

@@ -24,6 +24,10 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
         recovered.commit
     ));
     say("What other members wrote later is lost. Do not start them again with the data that they have.");
+    super::claims::warn(
+        "The only copy of these claims is on a lost member, so their pods cannot start:",
+        &recovered.stranded,
+    );
     if let Some(aside) = &recovered.aside {
         say(&format!("The data of the other members lies in {}.", aside.display()));
     }

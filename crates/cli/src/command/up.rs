@@ -475,7 +475,7 @@ async fn follow_members(
 
 fn stopped(cluster: &Cluster, data_dir: Option<&Path>) -> Result<()> {
     if cluster.was_removed() {
-        bail!("this member was removed from the cluster; to join anew, delete its data: `coracle down --delete-data`");
+        bail!(cluster.advice_for_removed());
     }
     match data_dir {
         Some(directory) => say(&format!("Stopping. The cluster's state stays in {}.", directory.display())),
