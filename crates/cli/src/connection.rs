@@ -326,8 +326,9 @@ fn certificates(pem: &str) -> Result<Vec<Vec<u8>>> {
     let mut found = Vec::new();
     for block in pem.split("-----BEGIN CERTIFICATE-----").skip(1) {
         let text: String = block.split("-----END").next().unwrap_or_default().split_whitespace().collect();
-        let der =
-            base64::engine::general_purpose::STANDARD.decode(text).context("the cluster's certificate is damaged")?;
+        let der = base64::engine::general_purpose::STANDARD
+            .decode(text)
+            .context("the cluster's certificate is damaged; `coracle up` writes the context again")?;
         found.push(der);
     }
     Ok(found)

@@ -457,15 +457,16 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    let mut documents =
-        yaml::parse_documents(&bytes).with_context(|| format!("{} is no kubeconfig", path.display()))?;
+    let mut documents = yaml::parse_documents(&bytes).with_context(|| {
+        format!("repair the file, or name another with --kubeconfig: {} is no kubeconfig", path.display())
+    })?;
     match if documents.is_empty() { Value::Null } else { documents.swap_remove(0) } {
         Value::Null => {
             let empty = json!({"apiVersion": "v1", "kind": "Config", "clusters": [], "contexts": [], "users": [], "preferences": {}});
             Ok(empty.as_object().cloned().unwrap_or_default())
         }
         Value::Object(config) => Ok(config),
-        _ => bail!("{} is no kubeconfig", path.display()),
+        _ => bail!("repair the file, or name another with --kubeconfig: {} is no kubeconfig", path.display()),
     }
 }
 

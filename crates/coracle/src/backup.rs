@@ -107,7 +107,8 @@ fn build(directory: &DataDirectory, contents: &BackupContents, mut store: Store)
 fn read(file: &Path, key: &BackupKey) -> Result<(BackupSummary, BackupContents, Store), Error> {
     let (head, contents) = read_backup(file, key)?;
     let store = Store::restore(StoreOptions::default(), &contents.state).map_err(|source| {
-        Error::new(ErrorKind::Corrupt, format!("{} cannot be used", file.display())).because(source)
+        Error::new(ErrorKind::Corrupt, format!("{} cannot be used", file.display()))
+            .because(coracle_disk::Remedy::OtherBackup.after(source))
     })?;
     let view = store.view();
     let objects = view.resources().iter().map(|resource| (resource.to_string(), view.count(resource, None))).collect();

@@ -80,6 +80,8 @@ pub(crate) enum Message {
     Reserve(u8),
     /// A snapshot could not be saved.
     SnapshotFailed,
+    /// The snapshot of this index is damaged or missing.
+    SnapshotUnreadable(u64),
     /// A snapshot is durable.
     SnapshotSaved {
         /// The index of the last entry in it.
@@ -263,6 +265,7 @@ impl Brain {
             }
             Message::Failed(why) => return self.process.fail(why),
             Message::Reserve(percent) => Input::Reserve(percent),
+            Message::SnapshotUnreadable(index) => Input::SnapshotUnreadable(index),
             Message::SnapshotFailed => Input::SnapshotFailed,
             Message::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
         };
@@ -436,9 +439,11 @@ impl Brain {
         let (from, peers, brain) = (self.id, Arc::clone(&self.peers), self.process.brain.clone());
         self.requests.spawn(async move {
             let state = tokio::task::spawn_blocking(move || source.read(mark.index)).await.ok().flatten();
-            let sent = match state {
-                Some(state) => peers.send_snapshot(to, SentSnapshot { from, message, mark, state }).await,
-                None => false,
+            let sent = if let Some(state) = state {
+                peers.send_snapshot(to, SentSnapshot { from, message, mark, state }).await
+            } else {
+                let _ = brain.send(Message::SnapshotUnreadable(mark.index)).await;
+                false
             };
             let _ = brain.send(Message::SnapshotSent(to, sent)).await;
         });
@@ -482,7 +487,11 @@ impl Source {
     fn read(&self, index: u64) -> Option<Bytes> {
         match self {
             Self::Memory(disk) => disk.snapshot(index),
-            Self::File(snapshots) => snapshots.read(index),
+            Self::File(snapshots) => snapshots.read(index).unwrap_or_else(|error| {
+                let cause = std::error::Error::source(&error).map(ToString::to_string);
+                tracing::error!(%error, cause, "a snapshot is unreadable, so the member saves a new one; check the disk (dmesg)");
+                None
+            }),
         }
     }
 

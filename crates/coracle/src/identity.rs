@@ -6,7 +6,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use coracle_disk::{DataDirectory, Life, MARK};
+use coracle_disk::{DataDirectory, Life, MARK, Remedy};
 
 use crate::tls::{Authority, random_token};
 use crate::tokens::TokenKey;
@@ -88,6 +88,10 @@ impl Identity {
             directory.write_plain(TOKEN, random_token()?.as_bytes())?;
         }
         let token = read(directory, TOKEN)?.trim().to_owned();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let message = format!("{} is damaged: delete it, and the next start makes a new token", path.display());
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
         let token_key = Arc::new(TokenKey::read(&directory.kept_from_birth(TOKEN_KEY, TokenKey::generate)?)?);
         // The authority's key is written last, because it marks the directory as a cluster's.
         let authority = authority(directory, (CERTIFICATE, MARK), CLUSTER)?;
@@ -147,7 +151,9 @@ fn authority(directory: &DataDirectory, (certificate, key): (&str, &str), name: 
     let authority = Authority { certificate: read(directory, certificate)?, key };
     let path = directory.path().join(certificate);
     let damaged = || format!("{} is not the certificate of the cluster's key", path.display());
-    authority.check().map_err(|source| Error::new(ErrorKind::Corrupt, damaged()).because(source))?;
+    authority
+        .check()
+        .map_err(|source| Error::new(ErrorKind::Corrupt, damaged()).because(Remedy::PutBack.after(source)))?;
     Ok(authority)
 }
 
@@ -174,11 +180,20 @@ fn read_range(directory: &DataDirectory) -> Result<Option<(Ipv4Addr, u8)>, Error
     let (network, prefix) = text.trim().split_once('/').unwrap_or_default();
     match (network.parse::<Ipv4Addr>(), prefix.parse::<u8>()) {
         (Ok(network), Ok(prefix)) => Ok(Some((network, prefix))),
-        _ => Err(Error::new(ErrorKind::Corrupt, format!("{} is damaged", path.display()))),
+        _ => Err(Error::new(
+            ErrorKind::Corrupt,
+            format!("{} is damaged: write the cluster's pod range into it, such as 10.64.0.0/12", path.display()),
+        )),
     }
 }
 
 fn read(directory: &DataDirectory, file: &str) -> Result<String, Error> {
     let path = directory.path().join(file);
-    fs::read_to_string(&path).map_err(|source| Error::file("read", &path, source))
+    fs::read_to_string(&path).map_err(|source| match source.kind() {
+        std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData => {
+            Error::new(ErrorKind::Corrupt, format!("cannot read {}", path.display()))
+                .because(Remedy::PutBack.after(source))
+        }
+        _ => Error::file("read", &path, source),
+    })
 }

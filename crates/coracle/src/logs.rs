@@ -58,6 +58,8 @@ struct InstanceLog {
     saved: Option<(u64, bool)>,
     /// How long the file is.
     written: usize,
+    /// Whether a failure to save it was reported.
+    has_warned: bool,
     /// Announces each change: the total number of lines, and whether the instance has ended.
     changes: watch::Sender<(u64, bool)>,
 }
@@ -119,9 +121,21 @@ impl LogStore {
             let place = files.iter().position(|(owner, _)| owner == id);
             place.and_then(|place| files.remove(place))
         };
-        let reopen = || Some((id.clone(), open(&path(directory, id), is_new).ok()?));
-        let Some((owner, mut file)) = kept.filter(|_| !is_new).or_else(reopen) else { return };
-        log.save(&mut file);
+        let reopen = || open(&path(directory, id), is_new).map(|file| (id.clone(), file));
+        let opened = kept.filter(|_| !is_new).map_or_else(reopen, Ok);
+        let saved = opened.and_then(|(owner, mut file)| log.save(&mut file).map(|()| (owner, file)));
+        let (owner, file) = match saved {
+            Ok(saved) => saved,
+            // The file was removed with its pod.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
+            Err(error) => {
+                if !std::mem::replace(&mut log.has_warned, true) {
+                    let path = path(directory, id);
+                    tracing::warn!(path = %path.display(), %error, "a container's log is not saved, so a restart may lose it");
+                }
+                return;
+            }
+        };
         // Many containers write nothing after their start.
         if is_new || log.ended {
             return;
@@ -171,7 +185,7 @@ impl LogStore {
             instances.remove(&instance);
             if let Some(directory) = self.directory.get() {
                 let id = ContainerId { instance, ..id.clone() };
-                let _ = fs::remove_file(path(directory, &id));
+                report_removal(fs::remove_file(path(directory, &id)));
             }
         }
     }
@@ -254,11 +268,17 @@ impl LogStore {
     }
 }
 
+fn report_removal(removed: std::io::Result<()>) {
+    if let Some(error) = removed.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
+        tracing::warn!(%error, "an old log of a container is not removed, and keeps its space");
+    }
+}
+
 /// Removes folders until none is left.
 fn remove_all(gone: &Mutex<VecDeque<PathBuf>>) {
     let mut next = lock(gone).front().cloned();
     while let Some(folder) = next {
-        let _ = fs::remove_dir_all(folder);
+        report_removal(fs::remove_dir_all(folder));
         // Both steps hold one lock. A caller between them would start a second task.
         let mut left = lock(gone);
         left.pop_front();
@@ -281,6 +301,7 @@ impl Default for InstanceLog {
             failed: false,
             saved: None,
             written: 0,
+            has_warned: false,
             changes: watch::channel((0, false)).0,
         }
     }
@@ -340,7 +361,7 @@ impl InstanceLog {
     }
 
     /// Appends the new lines to the file. At twice the bound, rewrites the file with the retained lines.
-    fn save(&mut self, file: &mut File) {
+    fn save(&mut self, file: &mut File) -> std::io::Result<()> {
         let count = self.count();
         let (saved, _) = self.saved.unwrap_or_default();
         let new = usize::try_from(count - saved).map_or(self.lines.len(), |new| new.min(self.lines.len()));
@@ -352,7 +373,9 @@ impl InstanceLog {
         }
         self.saved = Some((count, self.ended));
         // A piece of it may have been written: that file is not gone on with.
-        self.written = write(file, self.written, &out).unwrap_or(usize::MAX);
+        let from = std::mem::replace(&mut self.written, usize::MAX);
+        self.written = write(file, from, &out)?;
+        Ok(())
     }
 
     /// The lines from one on as they are in the file, and how it ended.
@@ -426,20 +449,29 @@ fn head(line: &Line, is_whole: bool) -> String {
 
 fn load(directory: &Path) -> std::io::Result<BTreeMap<(Uid, String), Instances>> {
     let mut found: BTreeMap<(Uid, String), Instances> = BTreeMap::new();
-    for pod in fs::read_dir(directory)?.flatten() {
-        for container in fs::read_dir(pod.path())?.flatten() {
-            for file in fs::read_dir(container.path())?.flatten() {
-                let name = file.file_name().to_string_lossy().into_owned();
-                let Some(instance) = name.strip_suffix(".log").and_then(|number| number.parse().ok()) else { continue };
-                let key = (
-                    Uid::from(&*pod.file_name().to_string_lossy()),
-                    container.file_name().to_string_lossy().into_owned(),
-                );
-                found.entry(key).or_default().insert(instance, Box::new(load_instance(&file.path())?));
-            }
+    for pod in fs::read_dir(directory)? {
+        let pod = pod?;
+        // Old output is no reason to refuse a start.
+        if let Err(error) = load_pod(&pod, &mut found) {
+            tracing::warn!(path = %pod.path().display(), %error, "the earlier logs of a pod cannot be read; delete them");
         }
     }
     Ok(found)
+}
+
+fn load_pod(pod: &fs::DirEntry, found: &mut BTreeMap<(Uid, String), Instances>) -> std::io::Result<()> {
+    for container in fs::read_dir(pod.path())? {
+        let container = container?;
+        for file in fs::read_dir(container.path())? {
+            let file = file?;
+            let name = file.file_name().to_string_lossy().into_owned();
+            let Some(instance) = name.strip_suffix(".log").and_then(|number| number.parse().ok()) else { continue };
+            let key =
+                (Uid::from(&*pod.file_name().to_string_lossy()), container.file_name().to_string_lossy().into_owned());
+            found.entry(key).or_default().insert(instance, Box::new(load_instance(&file.path())?));
+        }
+    }
+    Ok(())
 }
 
 /// An instance of before the process was started again: it has ended, one way or another.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
-use coracle_disk::{DataDirectory, LogFile, MARK, begin_anew, lock};
+use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, begin_anew, lock};
 use coracle_engine::{MemberRecord, Wants, found_anew};
 use coracle_raft::{EntryKind, MemberId, Membership, Restored, SnapshotMark, SnapshotPointer};
 use coracle_store::{Entry, Store, StoreOptions, View};
@@ -112,7 +112,7 @@ fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> 
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
             let unreadable = |source| {
                 let message = format!("entry {} of {} cannot be applied", entry.index, directory.path().display());
-                Error::new(ErrorKind::Corrupt, message).because(source)
+                Error::new(ErrorKind::Corrupt, message).because(Remedy::Replace.after(source))
             };
             store.apply(entry.term, &Entry::decode(&entry.data).map_err(unreadable)?);
         }

@@ -205,7 +205,14 @@ pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
 
 fn docker_logins(image: &str) -> Vec<Login> {
     // Without the file there is no credential helper either, and most users have no file.
-    let Some(text) = docker_config().and_then(|path| std::fs::read(path).ok()) else { return Vec::new() };
+    let text = match docker_config().map(std::fs::read) {
+        Some(Ok(text)) => text,
+        Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
+            tracing::warn!(%error, "docker's configuration cannot be read, so its logins are not used");
+            return Vec::new();
+        }
+        _ => return Vec::new(),
+    };
     let mut keyring = Keyring::default();
     if let Err(error) = keyring.add_docker_config(&text) {
         tracing::warn!(error, "docker's configuration is not what it should be");

@@ -1,6 +1,6 @@
 //! The stored state of a restarting member: its log and its last snapshot.
 
-use coracle_disk::{DataDirectory, Found, LogFile};
+use coracle_disk::{DataDirectory, Found, LogFile, Remedy};
 use coracle_engine::Restored;
 use coracle_raft::{EntryKind, MemberId};
 use coracle_store::{Entry, Store, StoreOptions};
@@ -34,13 +34,14 @@ fn restored(directory: &DataDirectory, found: Found, options: &StoreOptions) -> 
     for entry in raft.entries.iter().filter(|entry| entry.kind == EntryKind::Normal && !entry.data.is_empty()) {
         Entry::check_version(&entry.data).map_err(|source| {
             let message = format!("{} has entry {} of another version", directory.log_path().display(), entry.index);
-            Error::new(ErrorKind::Corrupt, message).because(source)
+            Error::new(ErrorKind::Corrupt, message).because(Remedy::OtherVersion.after(source))
         })?;
     }
     let store = state.map(|state| {
         Store::restore(options.clone(), &state).map_err(|source| {
             let file = directory.snapshot_path(raft.snapshot.mark.index);
-            Error::new(ErrorKind::Corrupt, format!("{} is damaged", file.display())).because(source)
+            Error::new(ErrorKind::Corrupt, format!("{} is damaged", file.display()))
+                .because(Remedy::Replace.after(source))
         })
     });
     Ok(Restored { store: store.transpose()?, raft })

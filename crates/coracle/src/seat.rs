@@ -6,7 +6,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use coracle_disk::DataDirectory;
+use coracle_disk::{DataDirectory, Remedy};
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
 use serde::{Deserialize, Serialize};
@@ -51,11 +51,18 @@ impl Seat {
             Err(error) => return Err(Error::file("read", &path, error)),
         };
         let damaged = |what: &str| Error::new(ErrorKind::Corrupt, format!("{} is {what}", path.display()));
-        let version: Version = serde_json::from_slice(&text).map_err(|source| damaged("damaged").because(source))?;
+        let version: Version = serde_json::from_slice(&text)
+            .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))?;
         if version.format > FORMAT {
-            return Err(damaged(&format!("of a newer version of Coracle (format {})", version.format)));
+            return Err(damaged(&format!(
+                "of a newer version of Coracle (format {}): {}",
+                version.format,
+                Remedy::OtherVersion
+            )));
         }
-        serde_json::from_slice(&text).map(Some).map_err(|source| damaged("damaged").because(source))
+        serde_json::from_slice(&text)
+            .map(Some)
+            .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))
     }
 
     /// Keeps it.

@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, Files, Machine};
 use crate::seal::{OpenError, SALT, Sealer, hexadecimal, random};
-use crate::{Error, ErrorKind, durable};
+use crate::{Error, ErrorKind, Remedy, durable};
 
 const MAGIC: &[u8; 8] = b"corback\0";
 /// How much of the contents one piece seals.
@@ -313,9 +313,11 @@ pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupCo
     let absent = || Error::file("read", file, io::ErrorKind::NotFound.into());
     let bytes = files::read(&Machine, file).map_err(|source| Error::file("read", file, source))?.ok_or_else(absent)?;
     let unusable = || Error::new(ErrorKind::Corrupt, format!("{} cannot be used", file.display()));
-    let (head, head_bytes, rest) = BackupHead::decode(&bytes).map_err(|source| unusable().because(source))?;
+    let (head, head_bytes, rest) =
+        BackupHead::decode(&bytes).map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
     let sealer = head.sealer(key)?;
-    let contents = open_contents(head_bytes, rest, &sealer).map_err(|source| unusable().because(source))?;
+    let contents = open_contents(head_bytes, rest, &sealer)
+        .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
     Ok((head, contents))
 }
 

@@ -11,7 +11,7 @@ use coracle_raft::MemberId;
 use crate::files::{self, Files, folder_of, machine, make_folders};
 use crate::seal::{Sealer, hexadecimal, random};
 use crate::wal::snapshot_file;
-use crate::{Error, ErrorKind, durable};
+use crate::{Error, ErrorKind, Remedy, durable};
 
 mod whole;
 
@@ -66,7 +66,7 @@ impl DataDirectory {
             Some(file) => file,
             None if !is_new => {
                 let message = format!("{} does not say where its keys are: {POINTER} is missing", path.display());
-                return Err(Error::new(ErrorKind::Corrupt, message));
+                return Err(Error::new(ErrorKind::Corrupt, message).advise(Remedy::PutBack));
             }
             None => {
                 let file = match key_directory {
@@ -171,9 +171,9 @@ impl DataDirectory {
 
     /// The text of a sealed file; made when there is none.
     pub fn kept<E: From<Error>>(&self, file: &str, make: impl FnOnce() -> Result<String, E>) -> Result<String, E> {
-        if let Some(bytes) = self.read(file)? {
+        if let Some(bytes) = self.read(file).map_err(|error| error.advise(Remedy::PutBack))? {
             let damaged = |_| Error::new(ErrorKind::Corrupt, format!("{} is no text", self.path.join(file).display()));
-            return String::from_utf8(bytes).map_err(|why| damaged(why).into());
+            return String::from_utf8(bytes).map_err(|why| damaged(why).advise(Remedy::PutBack).into());
         }
         let new = make()?;
         self.write(file, new.as_bytes()).map_err(|source| Error::file("write", &self.path.join(file), source))?;

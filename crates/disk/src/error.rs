@@ -38,6 +38,14 @@ impl Error {
         self
     }
 
+    /// Adds a remedy to an error about damage, after its cause. Other errors have their own advice.
+    pub(crate) fn advise(mut self, remedy: Remedy) -> Self {
+        if self.kind == ErrorKind::Corrupt {
+            self.source = Some(Box::new(Advice { cause: self.source.take(), remedy }));
+        }
+        self
+    }
+
     pub(crate) fn file(what: &str, path: &Path, source: io::Error) -> Self {
         Self::new(ErrorKind::Unusable, format!("cannot {what} {}", path.display())).because(Advised(source))
     }
@@ -89,3 +97,55 @@ impl fmt::Display for Advised {
 }
 
 impl std::error::Error for Advised {}
+
+/// What the owner of a damaged file can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// For a file that does not change, such as a key.
+    PutBack,
+    /// For the log and its snapshot. An old copy of these would take back the member's votes and acknowledgements.
+    Replace,
+    /// For a file in another format.
+    OtherVersion,
+    /// For a backup.
+    OtherBackup,
+}
+
+impl Remedy {
+    /// The cause of an error with this remedy after it, as one line.
+    pub fn after(self, cause: impl Into<Source>) -> impl std::error::Error + Send + Sync + 'static {
+        Advice { cause: Some(cause.into()), remedy: self }
+    }
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PutBack => write!(f, "put the file back from its copy; without one, {}", Self::Replace),
+            Self::Replace => f.write_str(
+                "restore a backup (`coracle snapshot restore`), or remove this member from its cluster and join with an \
+                 empty directory; keep the old directory, which has the volumes",
+            ),
+            Self::OtherVersion => f.write_str("use the version of Coracle that wrote it"),
+            Self::OtherBackup => f.write_str("check the key and the version of Coracle, or use another backup"),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Advice {
+    cause: Option<Source>,
+    remedy: Remedy,
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let first = self.cause.as_deref().map(|cause| cause as &(dyn std::error::Error + 'static));
+        for cause in std::iter::successors(first, |&cause| cause.source()) {
+            write!(f, "{cause}; ")?;
+        }
+        self.remedy.fmt(f)
+    }
+}
+
+impl std::error::Error for Advice {}

@@ -19,7 +19,7 @@ pub use data_directory::{
     DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members, rotate_keys,
 };
 pub use durable::{NewFile, move_into_place, write_file};
-pub use error::{Error, ErrorKind};
+pub use error::{Error, ErrorKind, Remedy};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;
 pub use wal::{Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Wal, begin_anew, lock, open, prepare};

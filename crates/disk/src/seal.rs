@@ -14,7 +14,7 @@ use ring::{hmac, pbkdf2};
 use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, Files};
-use crate::{Error, ErrorKind, durable};
+use crate::{Error, ErrorKind, Remedy, durable};
 
 /// The layout of a sealed text; a newer one is refused.
 const FORMAT: u8 = 1;
@@ -78,7 +78,10 @@ impl Sealer {
         let keys: Option<Vec<Key>> = lines.map(Key::parse).collect();
         match keys {
             Some(keys) if !keys.is_empty() => Ok(Self { path: path.to_owned(), keys }),
-            _ => Err(Error::new(ErrorKind::Corrupt, format!("{} is no key file", path.display()))),
+            _ => {
+                Err(Error::new(ErrorKind::Corrupt, format!("{} is no key file", path.display()))
+                    .advise(Remedy::PutBack))
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use coracle_raft::{HardState, MemberId, PersistId, Restored, SnapshotMark, Snaps
 use crate::data_directory::{DataDirectory, Life, MARK};
 use crate::error::Advised;
 use crate::files::{Files, UNFINISHED, folder_of, make_folders};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, Remedy};
 
 mod file;
 mod frame;
@@ -92,9 +92,13 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// The snapshot of this index, if it is there and whole.
-    pub fn read(&self, index: u64) -> Option<Bytes> {
-        self.directory.read(&snapshot_file(index)).ok().flatten().map(Bytes::from)
+    /// The snapshot of this index; `None` if a later one has replaced it.
+    ///
+    /// # Errors
+    ///
+    /// When it is damaged or the disk fails.
+    pub fn read(&self, index: u64) -> Result<Option<Bytes>, Error> {
+        Ok(self.directory.read(&snapshot_file(index))?.map(Bytes::from))
     }
 
     /// Keeps a snapshot that another member sent. It counts when the log names it.
@@ -214,12 +218,12 @@ fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Conte
         ReadError::Format(format) => {
             let age = if format > FORMAT { "a newer" } else { "an unreleased" };
             let message = format!("{} was written by {age} version of Coracle (format {format})", path.display());
-            Error::new(ErrorKind::Corrupt, message)
+            Error::new(ErrorKind::Corrupt, message).advise(Remedy::OtherVersion)
         }
         ReadError::Io(source) => Error::file("read", &path, source),
-        ReadError::Damaged(_) => {
-            Error::new(ErrorKind::Corrupt, format!("cannot read {}", path.display())).because(source)
-        }
+        ReadError::Damaged(_) => Error::new(ErrorKind::Corrupt, format!("cannot read {}", path.display()))
+            .because(source)
+            .advise(Remedy::Replace),
     })
 }
 
@@ -305,17 +309,17 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
         && asked != found
     {
         let message = format!("is the log of member {}, not of member {}: directories were mixed up", found.0, asked.0);
-        return Err(corrupt(message));
+        return Err(corrupt(message).because(io::Error::other("move each folder back to its member")));
     }
     let member = head.member;
     if head.hard_state.is_none() {
         remove_snapshots(directory, |name| name.ends_with(UNFINISHED));
         return Ok(Opened { log, member, found: None });
     }
-    raft.check().map_err(|why| corrupt("is damaged".into()).because(why))?;
+    raft.check().map_err(|why| corrupt("is damaged".into()).because(why).advise(Remedy::Replace))?;
     let state = match raft.snapshot.mark.index {
         0 => None,
-        index => Some(load_snapshot(directory, index)?),
+        index => Some(load_snapshot(directory, index).map_err(|error| error.advise(Remedy::Replace))?),
     };
     log.settle().map_err(|source| Error::file("write", &path, source))?;
     // No snapshot is being saved now. Any other is the leftover of a process that ended before the log named it.

@@ -284,6 +284,10 @@ impl ControlPlane {
             },
             Input::HandOver => self.step_raft(now, raft::Input::HandOver, out),
             Input::SnapshotFailed => self.snapshotting = false,
+            Input::SnapshotUnreadable(index) if index == self.saved && !self.snapshotting => {
+                (self.saved, self.snapshot_wanted) = (0, true);
+            }
+            Input::SnapshotUnreadable(_) => {}
             Input::SnapshotSaved { index, term } => {
                 self.snapshotting = false;
                 self.saved = self.saved.max(index);

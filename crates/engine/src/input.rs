@@ -98,6 +98,8 @@ pub enum Input {
     CutOff,
     /// The snapshot that was asked for last could not be saved: the next one is when the log has grown again.
     SnapshotFailed,
+    /// The snapshot of this index is damaged or missing. If it is the last one, the member saves another: its peers and its next start need it.
+    SnapshotUnreadable(u64),
     /// A snapshot of the state at this index is durable.
     SnapshotSaved {
         /// The index of the last entry in it.

@@ -18,7 +18,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The index of the store is damaged.
-    #[error("the image index {} is damaged", .path.display())]
+    #[error("the image index {} is damaged; delete it, and import your own images again", .path.display())]
     Index {
         /// The path of the index.
         path: PathBuf,

@@ -31,7 +31,13 @@ enum Manager {
 pub(crate) async fn run(service: Service) -> Result<()> {
     let manager = Manager::own();
     let path = manager.path()?;
-    let installed = fs::read_to_string(&path).unwrap_or_default();
+    // A new unit takes its options from the installed one, so an unreadable file must not pass for none.
+    let installed = match fs::read_to_string(&path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound && matches!(service, Service::Install { .. }) => {
+            return Err(error).with_context(|| format!("cannot read {}; repair or delete it", path.display()));
+        }
+        read => read.unwrap_or_default(),
+    };
     match service {
         Service::Install { print: true, options } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
         Service::Install { options, .. } => install(manager, &path, &Unit::new(manager, &options, &installed)?).await?,

@@ -66,6 +66,30 @@ async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
 }
 
 #[tokio::test]
+async fn the_error_about_any_damaged_file_names_a_remedy() {
+    let folder = used(1).await;
+    coracle::recover(folder.path(), None).unwrap();
+    let snapshot = fs::read_dir(folder.path().join("snapshots")).unwrap().next().unwrap().unwrap().path();
+    let files = ["raft.log", "ca.key", "peer-ca.key", "sa.key", "ca.crt", "peer-ca.crt", "data.key", "admin.token"];
+    for path in files.map(|file| folder.path().join(file)).into_iter().chain([snapshot]) {
+        let good = fs::read(&path).unwrap();
+        fs::write(&path, [0; 1024]).unwrap();
+        let error = refused(1, folder.path()).await;
+        let line =
+            format!("{error}: {}", std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default());
+        assert!(["coracle snapshot restore", "delete it"].iter().any(|remedy| line.contains(remedy)), "{line}");
+        fs::write(&path, good).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn unreadable_logs_of_containers_do_not_stop_a_start() {
+    let folder = used(1).await;
+    fs::write(folder.path().join("logs/.DS_Store"), "no folder of a pod").unwrap();
+    without_nodes().data_dir(folder.path()).start().await.unwrap().shutdown().await;
+}
+
+#[tokio::test]
 async fn what_belongs_to_another_cluster_or_member_is_refused() {
     let (one, other) = (used(3).await, used(3).await);
     let log = |folder: &Path, member: u64| folder.join(format!("member-{member}/raft.log"));

@@ -21,7 +21,13 @@ impl Fetched {
     /// Reads the list from a folder.
     pub(crate) fn read(folder: &Path) -> Self {
         let file = folder.join("fetched-images");
-        let ids = fs::read_to_string(&file).unwrap_or_default().lines().map(str::to_owned).collect();
+        let text = fs::read_to_string(&file).unwrap_or_else(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                tracing::warn!(%error, "the list of fetched images cannot be read: they may pass for images that were built here");
+            }
+            String::new()
+        });
+        let ids = text.lines().map(str::to_owned).collect();
         Self { file, ids: Mutex::new(ids) }
     }
 

@@ -125,3 +125,17 @@ fn waiting_transactions_do_not_use_the_reserve_of_a_disk_that_has_just_filled() 
     alone.write(6);
     assert!(matches!(alone.settled[&6], Settled::Applied(Ok(_))));
 }
+
+#[test]
+fn an_unreadable_last_snapshot_is_saved_again_even_without_a_new_entry() {
+    let mut alone = Alone::new();
+    let (index, term) = alone.plane.applied();
+    alone.step(Input::SnapshotSaved { index, term });
+    let mut saves = |unreadable| {
+        let outputs = alone.plane.step(alone.now, Input::SnapshotUnreadable(unreadable));
+        outputs.iter().any(|output| matches!(output, Output::SaveSnapshot { .. }))
+    };
+    assert!(!saves(index - 1), "a later snapshot has replaced that one");
+    assert!(saves(index));
+    assert!(!saves(index), "the new one is on its way");
+}
