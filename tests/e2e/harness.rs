@@ -2,6 +2,7 @@
 
 mod address;
 mod browser;
+mod cgroup;
 mod cluster;
 mod docker;
 mod embedded;
@@ -25,6 +26,7 @@ mod user;
 mod wait;
 
 pub(crate) use browser::Browser;
+pub(crate) use cgroup::MemoryCgroup;
 pub(crate) use cluster::{Cluster, Options};
 pub(crate) use docker::{Docker, IMAGE};
 pub(crate) use embedded::Embedded;

@@ -41,6 +41,7 @@ mod name_service;
 mod network;
 mod pod_features;
 mod pods;
+mod pressure;
 mod registry;
 mod rollout;
 mod scale_to_zero;
@@ -91,6 +92,7 @@ fn main() -> ExitCode {
         network::TESTS,
         pod_features::TESTS,
         pods::TESTS,
+        pressure::TESTS,
         registry::TESTS,
         rollout::TESTS,
         scale_to_zero::TESTS,

@@ -128,6 +128,8 @@ pub(crate) struct Up {
     /// The most pods of the node: the kubelet's `maxPods`
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
+    #[command(flatten)]
+    pub(crate) pressure: Pressure,
     /// How many members the cluster has, all in this process, to try out what the loss of one does: 1, 3, 5 or 7
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Whole cluster")]
     pub(crate) members: u64,
@@ -288,6 +290,8 @@ pub(crate) struct Join {
     /// The most pods of the node: the kubelet's `maxPods`
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
+    #[command(flatten)]
+    pub(crate) pressure: Pressure,
     /// Whether pods may be containers: `auto` and `off`, or the socket of a Docker Engine. `auto` is the usual socket on Linux
     #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
     pub(crate) docker: Docker,
@@ -338,6 +342,23 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         which: Which,
     },
+}
+
+/// The options of a node whose machine runs short.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Pressure {
+    /// The memory that pods cannot get, as in 512Mi; by default a quarter of the machine's or the cgroup's, and at most 2Gi
+    #[arg(long, value_name = "SIZE", value_parser = bytes, help_heading = "Node")]
+    pub(crate) reserved_memory: Option<u64>,
+    /// When the node reports pressure and evicts pods, as in 'memory.available<200Mi,nodefs.available<5%'
+    #[arg(long, value_name = "LIST", help_heading = "Node")]
+    pub(crate) eviction_hard: Option<coracle::EvictionThresholds>,
+}
+
+/// The bytes of a quantity such as `512Mi`.
+fn bytes(text: &str) -> Result<u64, String> {
+    let bytes = text.parse::<coracle::api::Quantity>().ok().and_then(|size| u64::try_from(size.units()).ok());
+    bytes.ok_or_else(|| "a size is a quantity such as 512Mi or 2Gi".into())
 }
 
 /// A time in seconds: a number and s, m, h or d.

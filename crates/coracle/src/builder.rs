@@ -66,6 +66,10 @@ pub struct ClusterBuilder {
     pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
     #[cfg(feature = "wasm")]
     pub(crate) max_pods: Option<u32>,
+    #[cfg(feature = "wasm")]
+    pub(crate) reserved_memory: Option<u64>,
+    #[cfg(feature = "wasm")]
+    pub(crate) eviction: coracle_node::EvictionThresholds,
     pub(crate) node_port_address: Option<IpAddr>,
     pub(crate) dns_address: Option<SocketAddr>,
     pub(crate) dns_upstreams: Vec<SocketAddr>,

@@ -63,7 +63,7 @@ mod wasm {
     use coracle_images::Registries;
     use coracle_node::canonical_image_name;
     use coracle_node::runtime::RuntimeHost;
-    use coracle_runtime_wasm::{Placement, WasmOptions, WasmRuntime};
+    use coracle_runtime_wasm::{NodeMemory, Placement, WasmOptions, WasmRuntime};
     use futures_util::Stream;
     use sha2::{Digest as _, Sha256};
 
@@ -81,6 +81,8 @@ mod wasm {
         #[cfg(feature = "docker")]
         docker: RwLock<BTreeMap<String, Arc<coracle_runtime_docker::DockerRuntime>>>,
         builtin: OnceLock<Vec<ImageRecord>>,
+        /// The memory of the guests of all nodes on the system's clock, which share one machine.
+        pub(crate) guest_memory: OnceLock<Arc<NodeMemory>>,
     }
 
     impl Images {
@@ -94,6 +96,16 @@ mod wasm {
         #[cfg(feature = "docker")]
         pub(crate) fn set_docker(&self, node: &str, runtime: Arc<coracle_runtime_docker::DockerRuntime>) {
             self.docker.write().expect("nothing panics while it holds the lock").insert(node.to_owned(), runtime);
+        }
+
+        /// The folder of the Engine's images and containers, where that is known.
+        #[cfg(feature = "docker")]
+        pub(crate) fn docker_root(&self) -> Option<std::path::PathBuf> {
+            self.docker
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .values()
+                .find_map(|docker| docker.root())
         }
 
         /// The images of Docker's store, which the nodes of a process share; none where it cannot be asked.
@@ -280,6 +292,7 @@ mod wasm {
         directory: Option<&Path>,
         pods: u32,
         placement: Placement,
+        memory: Arc<NodeMemory>,
         builtin: Vec<Image>,
         registries: Registries,
         host: Arc<dyn RuntimeHost>,
@@ -289,6 +302,7 @@ mod wasm {
         // Each pod may have a container and, at the same time, a request, a probe or a session.
         options.max_instances = options.max_instances.max(pods.saturating_mul(2));
         options.placement = placement;
+        options.memory = memory;
         options.registries = Some(registries);
         if !builtin.is_empty() {
             options.builtin_images = Some(Arc::new(move |name: &str| find(&builtin, name)));

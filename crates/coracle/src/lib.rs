@@ -122,6 +122,9 @@ pub use coracle_api::settings::PodSecurityLevel;
 /// How containers behave on fake nodes.
 pub use coracle_node::fake::Script;
 
+/// When a node reports pressure and evicts pods.
+pub use coracle_node::EvictionThresholds;
+
 /// How a webhook answers in a test.
 pub use coracle_apiserver::WebhookScript;
 

@@ -115,6 +115,9 @@ pub(crate) enum News {
     Join(Box<Joining>),
     /// An event of a node's runtime.
     Runtime(String, RuntimeEvent),
+    /// A measurement of a node's machine. At most twenty come a second.
+    #[cfg(feature = "wasm")]
+    Measured(String, coracle_node::Supplies),
     /// A request of a node was answered.
     Answer(String, RequestId, Response),
     /// A node's Event was to be counted up and is not there any more.
@@ -311,6 +314,8 @@ impl NodeLoop {
             News::Runtime(node, event) if self.seats.contains_key(&node) => self.step(&node, Input::Runtime(event)),
             News::Runtime(node, event) if self.early.len() < EARLY_MAX => self.early.push((node, event)),
             News::Runtime(node, _) => tracing::debug!(node, "a runtime tells of a node that is not here"),
+            #[cfg(feature = "wasm")]
+            News::Measured(node, supplies) => self.step(&node, Input::Measured(supplies)),
             News::Answer(node, id, response) => {
                 self.requests = self.requests.saturating_sub(1);
                 self.step(&node, Input::Answer(id, response));

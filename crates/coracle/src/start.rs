@@ -37,6 +37,8 @@ pub(crate) mod node;
 mod range;
 mod registration;
 #[cfg(feature = "wasm")]
+mod supplies;
+#[cfg(feature = "wasm")]
 mod wasm;
 
 /// How long a start may take before it is given up.

@@ -1,9 +1,12 @@
-//! The memory that the kernel gives this process: the machine's, or less in a cgroup of version 1 or 2.
+//! The memory and the process ids that the kernel gives this process: the machine's, or less in a cgroup of version 1 or 2.
 //!
 //! The module measures and decides nothing. Systems without `/proc` report nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+
+#[cfg(feature = "wasm")]
+use coracle_node::Supply;
 
 /// The files of a cgroup's memory controller.
 struct MemoryFiles {
@@ -59,6 +62,30 @@ fn memory_below(root: &Path) -> Option<Memory> {
         }
     }
     Some(memory)
+}
+
+/// The anonymous memory of this process that is resident, in bytes.
+#[cfg(feature = "wasm")]
+pub(crate) fn resident() -> Option<u64> {
+    Some(field(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")? << 10)
+}
+
+/// The ids of processes and threads, by the limit with the least room: the kernel's or a cgroup's.
+#[cfg(feature = "wasm")]
+pub(crate) fn process_ids() -> Option<Supply> {
+    process_ids_below(Path::new("/"))
+}
+
+#[cfg(feature = "wasm")]
+fn process_ids_below(root: &Path) -> Option<Supply> {
+    let supply = |capacity: u64, used: u64| Supply { capacity, available: capacity.saturating_sub(used) };
+    // The fourth field is `running/all` (`proc_loadavg(5)`).
+    let load = fs::read_to_string(root.join("proc/loadavg")).ok()?;
+    let used = load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()?;
+    let of_kernel = |name: &str| Some(supply(number(&root.join("proc/sys/kernel").join(name))?, used));
+    let of_cgroup = |path: PathBuf| Some(supply(number(&path.join("pids.max"))?, number(&path.join("pids.current"))?));
+    let of_cgroups = cgroups(root, "pids").into_iter().filter_map(of_cgroup);
+    ["pid_max", "threads-max"].into_iter().filter_map(of_kernel).chain(of_cgroups).min_by_key(|ids| ids.available)
 }
 
 /// The folders of the process's cgroup and of its visible ancestors, in each hierarchy that may have the controller.
@@ -159,6 +186,22 @@ mod tests {
             ("sys/fs/cgroup/a/b/c/memory.max", "7000\n"),
         ];
         assert_eq!(memory_of(&files), (6_000, 800));
+    }
+
+    #[cfg(feature = "wasm")]
+    #[test]
+    fn process_ids_follow_the_limit_with_the_least_room() {
+        let files = [
+            ("proc/loadavg", "0.10 0.20 0.30 2/300 4711\n"),
+            ("proc/sys/kernel/pid_max", "32768\n"),
+            ("proc/sys/kernel/threads-max", "1000\n"),
+            ("proc/self/mountinfo", VERSION_2),
+            ("proc/self/cgroup", "0::/a\n"),
+            ("sys/fs/cgroup/a/pids.current", "40\n"),
+            ("sys/fs/cgroup/a/pids.max", "50\n"),
+        ];
+        let ids = |files| process_ids_below(machine(files).path()).map(|ids| (ids.capacity, ids.available));
+        assert_eq!([ids(&files[..6]), ids(&files)], [Some((1_000, 700)), Some((50, 10))]);
     }
 
     #[test]

@@ -121,7 +121,7 @@ fn read(stat: &str, memory: Memory) -> Option<Usage> {
     let ticks: u64 =
         counts.iter().enumerate().filter(|(place, _)| !matches!(place, 3 | 4)).map(|(_, ticks)| ticks).sum();
     let memory_bytes = memory.capacity.saturating_sub(memory.available);
-    Some(Usage { cpu_nanos: ticks * (1_000_000_000 / TICKS), memory_bytes, fuel: None })
+    Some(Usage { cpu_nanos: ticks * (1_000_000_000 / TICKS), memory_bytes, ..Usage::default() })
 }
 
 #[cfg(test)]
@@ -137,7 +137,7 @@ mod tests {
 
     fn using(containers: &[(&str, u64, u64)]) -> Heartbeat {
         let usage = |&(id, cpu_nanos, memory_bytes): &(&str, u64, u64)| {
-            (id.to_owned(), Usage { cpu_nanos, memory_bytes, fuel: None })
+            (id.to_owned(), Usage { cpu_nanos, memory_bytes, ..Usage::default() })
         };
         Heartbeat { usage: containers.iter().map(usage).collect() }
     }

@@ -39,13 +39,18 @@ pub fn of_failure(error: &wasmtime::Error) -> Exit {
 /// The end of a guest that exceeded one of its limits. `None`: the error has another cause.
 pub fn over_a_limit(error: &wasmtime::Error) -> Option<Exit> {
     if let Some(exceeded) = error.downcast_ref::<MemoryExceeded>() {
-        return Some(limited("OOMKilled", &exceeded.to_string()));
+        return Some(out_of_memory(*exceeded));
     }
     if let Some(exhausted) = error.downcast_ref::<FuelExhausted>() {
         return Some(limited("FuelExhausted", &exhausted.to_string()));
     }
     (error.downcast_ref::<Trap>() == Some(&Trap::OutOfFuel))
         .then(|| limited("FuelExhausted", "all units of fuel are used"))
+}
+
+/// The end of a guest that a memory limit ended.
+pub fn out_of_memory(cause: MemoryExceeded) -> Exit {
+    limited("OOMKilled", &cause.to_string())
 }
 
 /// The text for a guest's log about its trap: the place in the guest, and the causes.

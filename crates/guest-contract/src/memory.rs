@@ -1,10 +1,15 @@
 //! The memory of guests: a sum for each container's instances, one for each pod, and one for the node.
 
-use std::sync::Arc;
+mod node;
+
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use coracle_node::runtime::{Limits, check_memory_limit};
 use wasmtime::ResourceLimiter;
+
+pub use self::node::NodeMemory;
 
 /// The most linear memories of one instance. Each reserves 4 GiB of address space, however small it is.
 const MEMORIES_MAX: usize = 32;
@@ -12,20 +17,6 @@ const MEMORIES_MAX: usize = 32;
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
 /// Stands for no limit, so that a limit fits into an atomic.
 const UNLIMITED: u64 = u64::MAX;
-
-/// The memory that all guests of a node hold, and its limit.
-#[derive(Debug)]
-pub struct NodeMemory {
-    limit: u64,
-    used: AtomicU64,
-}
-
-impl NodeMemory {
-    /// No memory in use, and at most `limit` bytes.
-    pub fn new(limit: u64) -> Self {
-        Self { limit, used: AtomicU64::new(0) }
-    }
-}
 
 /// The memory that the containers of one pod hold, and its limit. The default has no limit.
 #[derive(Debug)]
@@ -45,8 +36,20 @@ impl Default for PodMemory {
 pub struct MemoryAccount {
     limit: AtomicU64,
     used: AtomicU64,
+    request: AtomicU64,
     pod: Arc<PodMemory>,
     node: Arc<NodeMemory>,
+    kill: OnceLock<Kill>,
+    killed: OnceLock<MemoryExceeded>,
+}
+
+/// Asks the runtime to end a container now.
+struct Kill(Box<dyn Fn() + Send + Sync>);
+
+impl fmt::Debug for Kill {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Kill")
+    }
 }
 
 /// A guest wanted more memory than a limit allows. As the error of an instance it ends the guest at once.
@@ -78,6 +81,12 @@ pub enum MemoryExceeded {
         /// The node's limit in bytes.
         limit: u64,
     },
+    /// The same, but another guest was killed to make room. A later try may succeed.
+    #[error("the node's {limit} bytes of memory for Wasm guests are used up, and a killed guest still holds its part")]
+    Reclaiming {
+        /// The node's limit in bytes.
+        limit: u64,
+    },
 }
 
 /// Rounds up to a tenth, so that the figure suffices as a limit.
@@ -94,18 +103,26 @@ fn reserve(used: &AtomicU64, limit: u64, bytes: u64) -> bool {
 impl MemoryAccount {
     /// No memory in use, and at most `limit` bytes. `None`: only the node's limit holds.
     pub fn new(limit: Option<u64>, node: Arc<NodeMemory>) -> Self {
-        Self { limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)), used: AtomicU64::new(0), pod: Arc::default(), node }
+        Self {
+            limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)),
+            used: AtomicU64::new(0),
+            request: AtomicU64::new(0),
+            pod: Arc::default(),
+            node,
+            kill: OnceLock::new(),
+            killed: OnceLock::new(),
+        }
     }
 
     /// The account of a new container of a pod. The pod takes the shared limit, unless its other containers hold more.
     pub fn in_pod(limits: &Limits, pod: Arc<PodMemory>, node: Arc<NodeMemory>) -> Self {
-        let account = Self { pod, ..Self::new(limits.memory, node) };
+        let account = Self { pod, request: AtomicU64::new(limits.memory_request), ..Self::new(limits.memory, node) };
         // The resize of those other containers reports the refusal, and tries again.
         let _ = account.resize(limits);
         account
     }
 
-    /// Changes the container's limit and its pod's.
+    /// Changes the container's request and limit, and its pod's limit.
     ///
     /// # Errors
     ///
@@ -113,6 +130,7 @@ impl MemoryAccount {
     pub fn resize(&self, limits: &Limits) -> Result<(), String> {
         check_memory_limit("container", limits.memory, self.used())?;
         check_memory_limit("pod", limits.shared.memory, self.pod.used.load(Ordering::Relaxed))?;
+        self.request.store(limits.memory_request, Ordering::Relaxed);
         self.limit.store(limits.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
         self.pod.limit.store(limits.shared.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
         Ok(())
@@ -128,7 +146,32 @@ impl MemoryAccount {
         self.used.load(Ordering::Relaxed)
     }
 
-    fn grow(&self, bytes: u64) -> Result<(), MemoryExceeded> {
+    /// Lets the node kill the container when the guests' memory is used up. `kill` must only ask for the end, and not wait.
+    ///
+    /// A container without this call ends only when its own growth fails.
+    pub fn on_kill(self: &Arc<Self>, kill: impl Fn() + Send + Sync + 'static) {
+        if self.kill.set(Kill(Box::new(kill))).is_ok() {
+            self.node.add(self);
+        }
+    }
+
+    /// Why the node killed the container, if it did.
+    pub fn killed(&self) -> Option<MemoryExceeded> {
+        self.killed.get().copied()
+    }
+
+    fn kill(&self, cause: MemoryExceeded) {
+        if let (Ok(()), Some(Kill(kill))) = (self.killed.set(cause), self.kill.get()) {
+            kill();
+        }
+    }
+
+    /// The bytes above the request; negative below it.
+    fn excess(&self) -> i128 {
+        i128::from(self.used()) - i128::from(self.request.load(Ordering::Relaxed))
+    }
+
+    fn grow(&self, bytes: u64, overdraws: bool) -> Result<(), MemoryExceeded> {
         let limit = self.limit.load(Ordering::Relaxed);
         if !reserve(&self.used, limit, bytes) {
             return Err(MemoryExceeded::Container { limit });
@@ -138,12 +181,10 @@ impl MemoryAccount {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(MemoryExceeded::Pod { limit });
         }
-        if !reserve(&self.node.used, self.node.limit, bytes) {
+        self.node.charge(self, bytes, overdraws).inspect_err(|_| {
             self.pod.used.fetch_sub(bytes, Ordering::Relaxed);
             self.used.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(MemoryExceeded::Node { limit: self.node.limit });
-        }
-        Ok(())
+        })
     }
 
     /// Charges bytes that this process holds for the container's guests, until the answer is dropped.
@@ -153,7 +194,8 @@ impl MemoryAccount {
     /// When a limit does not allow them.
     pub fn hold(self: &Arc<Self>, bytes: usize) -> Result<Held, MemoryExceeded> {
         let bytes = bytes as u64;
-        self.grow(bytes)?;
+        // The callers cannot wait for a killed guest, and their buffers are small.
+        self.grow(bytes, true)?;
         Ok(Held { account: Arc::clone(self), bytes })
     }
 
@@ -196,7 +238,7 @@ impl InstanceMemory {
         self.last = 0;
         let bytes = bytes as u64;
         // An error, not `false`: the guest ends here instead of being told that there is no memory.
-        self.account.grow(bytes).map_err(wasmtime::Error::new)?;
+        self.account.grow(bytes, false).map_err(wasmtime::Error::new)?;
         self.held += bytes;
         self.last = bytes;
         Ok(true)
@@ -282,11 +324,11 @@ mod tests {
         let (pod, node) = (Arc::default(), Arc::new(NodeMemory::new(1_000)));
         let [first, second] =
             [(); 2].map(|()| MemoryAccount::in_pod(&shared(100), Arc::clone(&pod), Arc::clone(&node)));
-        first.grow(80).unwrap();
-        assert_eq!(second.grow(30), Err(MemoryExceeded::Pod { limit: 100 }));
+        first.grow(80, false).unwrap();
+        assert_eq!(second.grow(30, false), Err(MemoryExceeded::Pod { limit: 100 }));
         assert!(second.resize(&shared(79)).unwrap_err().contains("below current usage (80)"));
         first.resize(&shared(110)).unwrap();
-        assert_eq!(second.grow(30), Ok(()));
+        assert_eq!(second.grow(30, false), Ok(()));
     }
 
     #[test]

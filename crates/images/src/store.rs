@@ -241,11 +241,9 @@ impl ImageStore {
         Ok(self.unpoint(&mut self.lock(), &key)?.is_some())
     }
 
-    /// The fetched images by canonical name. Each could be fetched again.
-    pub fn fetched(&self) -> Vec<(String, Image)> {
-        let inner = self.lock();
-        let fetched = inner.index.iter().filter(|(_, image)| image.manifest.is_some());
-        fetched.map(|(name, image)| (name.clone(), image.clone())).collect()
+    /// The imported and the fetched images, each with its canonical name.
+    pub fn named(&self) -> Vec<(String, Image)> {
+        self.lock().index.iter().map(|(name, image)| (name.clone(), image.clone())).collect()
     }
 
     /// An image that was fetched by this manifest, under whichever name.
@@ -257,6 +255,12 @@ impl ImageStore {
     pub fn has(&self, digest: &str) -> bool {
         let inner = self.lock();
         inner.index.values().any(|image| image.digest == digest)
+    }
+
+    /// Whether the contents with this digest are in the store, or those of a built-in image that was asked for.
+    pub fn knows(&self, digest: &str) -> bool {
+        let inner = self.lock();
+        inner.index.values().chain(inner.known_builtin.values()).any(|image| image.digest == digest)
     }
 
     /// The details of an image; `None`: there is no such name. Compiled code is looked for in this folder.
@@ -445,7 +449,8 @@ mod tests {
         }
         store.keep("a", "r/a:1", fetched("sha256:0a", b"\0asm\x01\0\0\0")).unwrap();
         store.keep("b", "r/b:1", fetched("sha256:0b", b"\0asm\x01\0\0\0")).unwrap();
-        assert_eq!(store.fetched().into_iter().map(|(name, _)| name).collect::<Vec<_>>(), ["r/b:1"]);
+        let fetched = store.named().into_iter().filter(|(_, image)| image.manifest.is_some());
+        assert_eq!(fetched.map(|(name, _)| name).collect::<Vec<_>>(), ["r/b:1"]);
         store.import("own:new", MODULE).unwrap();
         assert!(matches!(store.import("own:more", MODULE), Err(Error::Full { .. })));
     }

@@ -4,17 +4,17 @@
 //!
 //! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_api::selector::NodeTerm;
-use coracle_api::{Uid, pod};
+use coracle_api::{Fields, Uid, pod};
 use serde_json::Value;
 
 use crate::pod_spec::PodView;
 use crate::pod_worker::host_ports;
 use crate::runtime::HostPort;
-use crate::{NodeConfig, size};
+use crate::{NodeConfig, Signal, reasons, size};
 
 /// Resources of this domain are settings of a pod's runtime, not something a node runs out of.
 const OWN_DOMAIN: &str = "coracle.dev/";
@@ -136,6 +136,28 @@ pub(crate) fn check(
     Ok(())
 }
 
+/// Whether a node with these true pressure conditions takes `pod`. Memory pressure alone keeps only `BestEffort` pods out.
+pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result<(), Rejection> {
+    const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
+    if pressure.is_empty() || pod.is_critical() {
+        return Ok(());
+    }
+    let tolerates = |toleration: &Value| {
+        let text = |name: &str| toleration[name].as_str().unwrap_or_default();
+        matches!(text("effect"), "" | "NoSchedule")
+            && matches!(text("key"), "" | "node.kubernetes.io/memory-pressure")
+            && text("value").is_empty()
+    };
+    if pressure.iter().all(|condition| *condition == Signal::Memory.condition())
+        && (pod.qos_class() != "BestEffort"
+            || items(&pod.object.fields(TOLERATIONS)["spec"]["tolerations"]).any(tolerates))
+    {
+        return Ok(());
+    }
+    let conditions = pressure.iter().copied().collect::<Vec<_>>().join(" ");
+    Err(Rejection { reason: reasons::EVICTED, message: format!("The node had condition: [{conditions}]. ") })
+}
+
 /// Whether a sysctl cannot affect other pods. Its name has either dots or slashes.
 fn is_safe(sysctl: &str) -> bool {
     pod::SAFE_SYSCTLS.iter().any(|(safe, _)| *safe == sysctl || safe.split('.').eq(sysctl.split('/')))
@@ -147,12 +169,7 @@ pub(crate) fn is_extended(resource: &str) -> bool {
 }
 
 fn capacity(config: &NodeConfig, resource: &str) -> i64 {
-    let amount = match resource {
-        "cpu" => config.capacity.cpu_millis,
-        "memory" => config.capacity.memory,
-        other => config.extended.get(other).copied().unwrap_or_default(),
-    };
-    i64::try_from(amount).unwrap_or(i64::MAX)
+    i64::try_from(config.allocatable(resource)).unwrap_or(i64::MAX)
 }
 
 fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rejection {

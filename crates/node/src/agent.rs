@@ -2,9 +2,10 @@
 //!
 //! It only routes: pods are [`crate::pod_worker`]'s, the Node object is [`crate::node_status`]'s.
 
+mod eviction;
 mod pods;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
@@ -13,12 +14,13 @@ use coracle_base::{Instant, Now, Rng};
 
 use crate::address::Addresses;
 use crate::context::{Context, Purpose, Shared};
-use crate::image_gc::ImageCollector;
+use crate::image_gc::{ImageCollector, Listing};
 use crate::node_status::{self, NodeReport};
 use crate::objects::Objects;
 use crate::runtime::{RuntimeCommand, RuntimeEvent, Usage};
-use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, reasons};
+use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons};
 
+use eviction::Eviction;
 use pods::Pods;
 
 /// The default interval of a node's heartbeats.
@@ -36,6 +38,7 @@ pub struct NodeAgent {
     pods: Pods,
     node: NodeReport,
     images: ImageCollector,
+    eviction: Eviction,
     usage: BTreeMap<String, Usage>,
     begun: bool,
     next_heartbeat: Instant,
@@ -61,6 +64,7 @@ impl NodeAgent {
             addresses: Addresses::new(config.pod_range),
             node_labels: node_status::labels(&config),
             config,
+            pressure: BTreeSet::new(),
             objects,
             quiet: false,
             pulls: BTreeMap::new(),
@@ -75,6 +79,7 @@ impl NodeAgent {
             pods: Pods::new(checkpoint.pods),
             node: NodeReport::default(),
             images: ImageCollector::new(),
+            eviction: Eviction::default(),
             usage: BTreeMap::new(),
             begun: false,
             next_heartbeat: Instant::ZERO,
@@ -145,9 +150,16 @@ impl NodeAgent {
                 self.shared.config.address = address;
                 self.node.report_again();
             }
+            Input::Measured(supplies) => {
+                self.eviction.measured(&supplies, (&mut self.pods, &mut self.images, &self.usage), &mut context);
+            }
             Input::Runtime(RuntimeEvent::Stats(usage)) => self.usage = usage,
             Input::Runtime(RuntimeEvent::Images { disk, images }) => {
-                let (commands, shortfall) = self.images.listed(now, disk, &images, &self.pods.images());
+                let in_use = self.pods.images();
+                let is_starting = !self.pods.is_clean() || !context.shared.pulls.is_empty();
+                let threshold = context.shared.config.eviction.of(Signal::NodeDisk, disk.capacity);
+                let listing = Listing { disk, threshold, images: &images, in_use: &in_use, is_starting };
+                let (commands, shortfall) = self.images.listed(now.mono, &listing);
                 for command in commands {
                     context.command(command);
                 }
@@ -160,6 +172,9 @@ impl NodeAgent {
                 self.node.runtime_health(runtime, result, &mut context);
             }
             Input::Runtime(event) => {
+                if let RuntimeEvent::StorageMeasured { pod, used } = &event {
+                    self.eviction.storage_measured(pod, used);
+                }
                 self.pods.runtime(event, &mut context);
                 self.something_happened(now);
             }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::RuntimeFeature;
 use crate::runtime::{Resolver, RuntimeKind};
+use crate::{EvictionThresholds, RuntimeFeature};
 
 /// How much a node has to give.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,8 +71,12 @@ pub struct NodeConfig {
     pub annotations: BTreeMap<String, String>,
     /// Taints to register with, as in `spec.taints`.
     pub taints: Vec<Value>,
-    /// Capacity; all of it is allocatable.
+    /// The capacity.
     pub capacity: Capacity,
+    /// The bytes of `memory` and of `ephemeral-storage` that are not allocatable, eviction thresholds included.
+    pub reserved: BTreeMap<&'static str, u64>,
+    /// The thresholds for [`crate::Input::Measured`].
+    pub eviction: EvictionThresholds,
     /// Whole units of other resources, by name: `ephemeral-storage`, devices.
     pub extended: BTreeMap<String, u64>,
     /// The pods' range: network and prefix length (8 to 30). Wasm pods have its upper half, containers the lower one.
@@ -126,6 +130,8 @@ impl NodeConfig {
             annotations: BTreeMap::new(),
             taints: Vec::new(),
             capacity: Capacity::default(),
+            reserved: BTreeMap::new(),
+            eviction: EvictionThresholds::default(),
             extended: BTreeMap::new(),
             pod_range: (Ipv4Addr::new(10, 42, 0, 0), 24),
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -157,6 +163,16 @@ impl NodeConfig {
         self.pretends_volumes = true;
         self.runtimes = BTreeMap::from([(RuntimeKind::Wasm, RuntimeInfo::fake())]);
         self
+    }
+
+    /// The amount of a resource that pods may request: thousandths for `cpu`, else whole units.
+    pub fn allocatable(&self, resource: &str) -> u64 {
+        let capacity = match resource {
+            "cpu" => self.capacity.cpu_millis,
+            "memory" => self.capacity.memory,
+            other => self.extended.get(other).copied().unwrap_or_default(),
+        };
+        capacity.saturating_sub(self.reserved.get(resource).copied().unwrap_or_default())
     }
 
     /// The scheme of a runtime's container ids. An unknown runtime counts as the first.

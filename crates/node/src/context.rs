@@ -27,6 +27,8 @@ pub(crate) struct Shared {
     pub(crate) config: NodeConfig,
     /// The Node's labels from the API server, and until then from the configuration.
     pub(crate) node_labels: BTreeMap<String, String>,
+    /// The types of the Node's pressure conditions that are true.
+    pub(crate) pressure: BTreeSet<&'static str>,
     pub(crate) objects: Objects,
     /// No other input is waiting, so gathered status changes go out.
     pub(crate) quiet: bool,

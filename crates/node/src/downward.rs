@@ -62,10 +62,9 @@ impl Downward<'_> {
             .split_once('.')
             .filter(|(list, _)| matches!(*list, "limits" | "requests"))
             .ok_or_else(|| format!("unsupported container resource : {}", field.resource))?;
-        let capacity = self.config.capacity;
         let fallback = match (list, resource) {
-            ("limits", "cpu") => Quantity::from_millis(capacity.cpu_millis as i64),
-            ("limits", "memory") => Quantity::from_units(capacity.memory as i64),
+            ("limits", "cpu") => Quantity::from_millis(self.config.allocatable(resource) as i64),
+            ("limits", "memory") => Quantity::from_units(self.config.allocatable(resource) as i64),
             _ => Quantity::ZERO,
         };
         let of_pod = coracle_api::pod::quantity(&self.pod.value()["spec"]["resources"][list][resource]);

@@ -144,7 +144,7 @@ impl Container {
 
     fn usage(&self, now: Now) -> Option<Usage> {
         let (load, _) = self.load.filter(|_| self.is_running())?;
-        Some(Usage { cpu_nanos: self.cpu_nanos(now), memory_bytes: load.memory, fuel: None })
+        Some(Usage { cpu_nanos: self.cpu_nanos(now), memory_bytes: load.memory, ..Usage::default() })
     }
 }
 

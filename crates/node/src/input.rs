@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_api::{GroupResource, Response, WatchEvent};
 use serde::{Deserialize, Serialize};
 
+use crate::Supplies;
 use crate::runtime::RuntimeEvent;
 
 /// Which of the agent's requests an answer belongs to; never used twice by one agent.
@@ -38,6 +39,8 @@ pub enum Input {
     HeartbeatEvery(Duration),
     /// The node is reached at another address.
     AddressChanged(IpAddr),
+    /// A measurement of the machine, every two seconds or more often. A node that gets none is never under pressure.
+    Measured(Supplies),
     /// Time has passed: give it at [`crate::NodeAgent::next_wakeup`] and once right after the agent was made.
     Tick,
 }

@@ -2,7 +2,7 @@
 //!
 //! A heartbeat is a [`crate::Output::Heartbeat`], not a write. The agent writes only transitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
@@ -20,16 +20,32 @@ use crate::{EventRecord, EventType, NodeConfig, Output, reasons};
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Type, reason and message of the conditions that say that nothing is short.
-const PRESSURES: [(&str, &str, &str, &str); 3] = [
+/// The reason and the message of a pressure condition, and the reason of its transition's Event.
+type Words = [&'static str; 3];
+
+/// The types of the pressure conditions, each with its words for false and for true.
+const PRESSURES: [(&str, [Words; 2]); 3] = [
     (
         "MemoryPressure",
-        "KubeletHasSufficientMemory",
-        "kubelet has sufficient memory available",
-        "NodeHasSufficientMemory",
+        [
+            ["KubeletHasSufficientMemory", "kubelet has sufficient memory available", "NodeHasSufficientMemory"],
+            ["KubeletHasInsufficientMemory", "kubelet has insufficient memory available", "NodeHasInsufficientMemory"],
+        ],
     ),
-    ("DiskPressure", "KubeletHasNoDiskPressure", "kubelet has no disk pressure", "NodeHasNoDiskPressure"),
-    ("PIDPressure", "KubeletHasSufficientPID", "kubelet has sufficient PID available", "NodeHasSufficientPID"),
+    (
+        "DiskPressure",
+        [
+            ["KubeletHasNoDiskPressure", "kubelet has no disk pressure", "NodeHasNoDiskPressure"],
+            ["KubeletHasDiskPressure", "kubelet has disk pressure", "NodeHasDiskPressure"],
+        ],
+    ),
+    (
+        "PIDPressure",
+        [
+            ["KubeletHasSufficientPID", "kubelet has sufficient PID available", "NodeHasSufficientPID"],
+            ["KubeletHasInsufficientPID", "kubelet has insufficient PID available", "NodeHasInsufficientPID"],
+        ],
+    ),
 ];
 
 /// The condition of a node one of whose runtimes is another program that may be missing, named as the node problem detector names it.
@@ -53,6 +69,8 @@ pub(crate) struct NodeReport {
     registration: Registration,
     /// The Ready value that the API server has; `None`: unknown, or another writer changed a condition.
     acknowledged: Option<bool>,
+    /// The pressure conditions that are true.
+    pressure: BTreeSet<&'static str>,
     in_flight: Option<Sent>,
     backoff: Backoff,
     retry: Option<Instant>,
@@ -77,6 +95,7 @@ impl Default for NodeReport {
         Self {
             registration: Registration::default(),
             acknowledged: None,
+            pressure: BTreeSet::new(),
             in_flight: None,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             retry: None,
@@ -135,6 +154,10 @@ impl NodeReport {
 
     /// Sends pending changes, one request at a time.
     pub(crate) fn advance(&mut self, ready: bool, context: &mut Context<'_>) {
+        if self.pressure != context.shared.pressure {
+            self.pressure.clone_from(&context.shared.pressure);
+            self.acknowledged = None;
+        }
         if self.in_flight.is_some() || self.retry.is_some_and(|retry| retry > context.now.mono) {
             return;
         }
@@ -188,12 +211,18 @@ impl NodeReport {
         self.say_transitions(ready, context);
     }
 
+    /// The type, the status and the words of each pressure condition.
+    fn pressures(&self) -> impl Iterator<Item = (&'static str, &'static str, Words)> {
+        PRESSURES.into_iter().map(|(kind, [plenty, short])| {
+            if self.pressure.contains(kind) { (kind, "True", short) } else { (kind, "False", plenty) }
+        })
+    }
+
     fn say_transitions(&self, ready: bool, context: &mut Context<'_>) {
         let name = context.shared.config.name.clone();
         let mut say = |reason: &'static str| event(context, reason, format!("Node {name} status is now: {reason}"));
         let was = |kind: &str| self.observed.get(kind).map(|(status, _)| status.as_str());
-        for (kind, .., reason) in PRESSURES.iter().filter(|(kind, ..)| was(kind) != Some("False")) {
-            tracing::debug!(kind, "nothing is short");
+        for (.., [.., reason]) in self.pressures().filter(|(kind, status, _)| was(kind) != Some(status)) {
             say(reason);
         }
         match (was("Ready") == Some("True"), ready) {
@@ -239,7 +268,8 @@ impl NodeReport {
         let names = [capacity, allocatable].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
         let differing = names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
         self.advertised = differing.map(|name| (name.clone(), capacity[name].clone())).collect();
-        if !same || !runtimes || !self.advertised.is_empty() || PRESSURES.iter().any(|(kind, ..)| !is(kind, "False")) {
+        let pressures = self.pressures().all(|(kind, status, _)| is(kind, status));
+        if !same || !runtimes || !pressures || !self.advertised.is_empty() {
             self.acknowledged = None;
         }
     }
@@ -329,15 +359,20 @@ fn metadata(config: &NodeConfig) -> Value {
 }
 
 fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp) -> Value {
+    let kibibytes = |bytes: u64| format!("{}Ki", bytes / 1024);
     let mut capacity = json!({
         "cpu": Quantity::from_millis(config.capacity.cpu_millis as i64).to_string(),
-        "memory": format!("{}Ki", config.capacity.memory / 1024),
+        "memory": kibibytes(config.capacity.memory),
         "pods": config.capacity.pods.to_string(),
     });
     for (name, amount) in &config.extended {
         capacity[name] = json!(amount.to_string());
     }
     let mut allocatable = capacity.clone();
+    allocatable["memory"] = json!(kibibytes(config.allocatable("memory")));
+    for name in config.extended.keys() {
+        allocatable[name] = json!(config.allocatable(name).to_string());
+    }
     for (name, amount) in report.advertised.iter().filter(|(name, _)| !config.extended.contains_key(*name)) {
         allocatable[name] = amount.clone();
     }
@@ -352,8 +387,10 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
             "message": message,
         })
     };
-    let mut conditions: Vec<Value> =
-        PRESSURES.iter().map(|(kind, reason, message, _)| condition(kind, "False", reason, message)).collect();
+    let mut conditions: Vec<Value> = report
+        .pressures()
+        .map(|(kind, status, [reason, message, _])| condition(kind, status, reason, message))
+        .collect();
     if let Some((healthy, message)) = runtime_health(&report.runtimes) {
         let (status, reason) = if healthy {
             ("False", reasons::CONTAINER_RUNTIME_IS_HEALTHY)

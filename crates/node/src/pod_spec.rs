@@ -17,6 +17,9 @@ use crate::typed::{Container, PodSpec};
 /// `terminationGracePeriodSeconds` where a pod names none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 
+/// The priority of `system-cluster-critical`.
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+
 /// The longest Linux hostname, and the longest DNS label.
 const FQDN_MAX: usize = 64;
 const HOSTNAME_MAX: usize = 63;
@@ -281,6 +284,11 @@ impl PodView {
     /// The grace period of a deletion: the deletion's own, or else the spec's.
     pub(crate) fn deletion_grace(&self) -> Duration {
         self.metadata().deletion_grace_period_seconds.map_or_else(|| self.grace(), seconds)
+    }
+
+    /// Whether a node under pressure admits the pod, and never evicts it.
+    pub(crate) fn is_critical(&self) -> bool {
+        self.spec().priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY)
     }
 
     /// Whether the API server has it as ended.

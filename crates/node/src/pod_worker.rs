@@ -66,6 +66,8 @@ pub(crate) struct Verdict {
     pub(crate) message: String,
     /// Whether it was never taken: then there is nothing to say of its containers.
     pub(crate) rejected: bool,
+    /// Whether the node's shortage is the cause, and no limit of the pod's own. The pod then gets the condition `DisruptionTarget`.
+    pub(crate) disrupted: bool,
 }
 
 /// One pod.
@@ -165,7 +167,7 @@ impl PodWorker {
         let Rejection { reason, message } = rejection;
         let told = format!("Pod was rejected: {message}");
         context.event(&self.pod, None, EventType::Warning, reason, message);
-        self.verdict = Some(Verdict { reason, message: told, rejected: true });
+        self.verdict = Some(Verdict { reason, message: told, rejected: true, disrupted: false });
         self.step = Step::Ended;
         self.sandbox = Sandbox::Removed;
     }
@@ -490,8 +492,12 @@ impl PodWorker {
         let over = self.active_deadline().is_some_and(|deadline| deadline <= context.now.wall);
         if over && matches!(self.step, Step::Preparing | Step::Running) {
             let message = "Pod was active on the node longer than the specified deadline";
-            self.verdict =
-                Some(Verdict { reason: reasons::DEADLINE_EXCEEDED, message: message.into(), rejected: false });
+            self.verdict = Some(Verdict {
+                reason: reasons::DEADLINE_EXCEEDED,
+                message: message.into(),
+                rejected: false,
+                disrupted: false,
+            });
             context.event(&self.pod, None, EventType::Normal, reasons::DEADLINE_EXCEEDED, message.into());
             self.begin_stop(self.pod.grace(), context);
         }
@@ -509,9 +515,25 @@ impl PodWorker {
         }
         let mut guests = self.containers.iter().filter(|container| container.runtime == Some(RuntimeKind::Wasm));
         let of_guest = guests.find_map(|guest| storage::guest_excess(&self.pod, guest.name(), used));
-        let Some(message) = storage::excess(&self.pod, used).or(of_guest) else { return };
+        if let Some(message) = storage::excess(&self.pod, used).or(of_guest) {
+            self.evict(message, false, context);
+        }
+    }
+
+    /// Whether the pod has not ended, and the node has not evicted it yet.
+    pub(crate) fn is_evictable(&self) -> bool {
+        self.step != Step::Ended && self.verdict.as_ref().is_none_or(|verdict| verdict.reason != reasons::EVICTED)
+    }
+
+    /// Whether the runtime has removed the pod's containers and files.
+    pub(crate) fn is_cleaned_up(&self) -> bool {
+        self.sandbox == Sandbox::Removed
+    }
+
+    /// Ends the pod as `Evicted`. [`Verdict`] explains the arguments.
+    pub(crate) fn evict(&mut self, message: String, disrupted: bool, context: &mut Context<'_>) {
         context.event(&self.pod, None, EventType::Warning, reasons::EVICTED, message.clone());
-        self.verdict = Some(Verdict { reason: reasons::EVICTED, message, rejected: false });
+        self.verdict = Some(Verdict { reason: reasons::EVICTED, message, rejected: false, disrupted });
         self.begin_stop(EVICTION_GRACE, context);
     }
 

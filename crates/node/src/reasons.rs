@@ -19,6 +19,7 @@ pub(crate) const ERR_IMAGE_NEVER_PULL: &str = "ErrImageNeverPull";
 pub(crate) const ERR_IMAGE_PULL: &str = "ErrImagePull";
 pub(crate) const ERROR: &str = "Error";
 pub(crate) const EVICTED: &str = "Evicted";
+pub(crate) const EVICTION_THRESHOLD_MET: &str = "EvictionThresholdMet";
 pub(crate) const FAILED: &str = "Failed";
 pub(crate) const FAILED_CREATE_POD_SANDBOX: &str = "FailedCreatePodSandBox";
 pub(crate) const FAILED_TO_RETRIEVE_IMAGE_PULL_SECRET: &str = "FailedToRetrieveImagePullSecret";
@@ -50,4 +51,5 @@ pub(crate) const STARTED: &str = "Started";
 pub(crate) const STARTING: &str = "Starting";
 /// Coracle's own: a kubelet waits out a grace period in silence.
 pub(crate) const STILL_RUNNING: &str = "StillRunning";
+pub(crate) const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 pub(crate) const UNHEALTHY: &str = "Unhealthy";

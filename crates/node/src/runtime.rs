@@ -236,6 +236,8 @@ pub struct Usage {
     pub cpu_nanos: u64,
     /// Bytes of memory now.
     pub memory_bytes: u64,
+    /// Its processes and threads now; a WebAssembly guest has none.
+    pub processes: u64,
     /// Instructions since it started, where they are counted.
     pub fuel: Option<u64>,
 }
@@ -253,6 +255,13 @@ pub struct StorageUse {
     pub containers: BTreeMap<String, u64>,
 }
 
+impl StorageUse {
+    /// The bytes of all volumes and containers.
+    pub(crate) fn total(&self) -> u64 {
+        self.volumes.values().chain(self.containers.values()).fold(0, |all, used| used.saturating_add(all))
+    }
+}
+
 /// An event from a runtime to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuntimeEvent {
@@ -263,7 +272,7 @@ pub enum RuntimeEvent {
         /// Which pull.
         pull: PullId,
     },
-    /// The images that could be fetched again if they were removed, and the room that is left.
+    /// The images whose removal loses nothing, and the room that is left. Of an imported image, only the compiled code goes.
     Images {
         /// Where they lie.
         disk: DiskUse,

@@ -38,6 +38,7 @@ impl Size {
         let shared = |resource| limit(&self.pod, resource).filter(|_| together > 1);
         Limits {
             memory,
+            memory_request,
             cpu_millis,
             cpu_weight: cpu_request.or_else(|| share("cpu")).or(cpu_millis).unwrap_or(0),
             fuel: number(&self.own["limits"], "coracle.dev/fuel"),

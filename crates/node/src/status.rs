@@ -206,6 +206,9 @@ impl StatusParts<'_> {
             let error = self.containers.iter().find_map(Container::resize_error);
             set(RESIZE_IN_PROGRESS, error.map_or(holds, |why| (reasons::ERROR, why.to_owned())), true);
         }
+        if let Some(verdict) = self.verdict.filter(|verdict| verdict.disrupted) {
+            set("DisruptionTarget", (reasons::TERMINATION_BY_KUBELET, verdict.message.clone()), true);
+        }
         if restarted {
             let restarts = self.restarting == Some(true) && !self.ended;
             let reason = if restarts { reasons::RESTART_ALL_CONTAINERS_STARTED } else { "" };

@@ -32,8 +32,7 @@ pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
         .map(|(_, container)| limit(container));
     if let Some(limits) = mains.collect::<Option<Vec<Limit>>>() {
         let total = limits.iter().map(|(_, limit)| *limit).fold(0, u64::saturating_add);
-        let all = used.volumes.values().chain(used.containers.values()).fold(0, |all, used| used.saturating_add(all));
-        if all > total {
+        if used.total() > total {
             let total = if let [(only, _)] = limits.as_slice() { only.clone() } else { total.to_string() };
             return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {total}. "));
         }

@@ -1,6 +1,7 @@
 //! The connection to Docker Engine. The runtime reconnects after a loss and reports each change.
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -26,13 +27,15 @@ pub(crate) struct Engine {
     state: watch::Sender<State>,
     /// It was connected before.
     was_there: AtomicBool,
+    /// The folder of its images and containers, once it has named it.
+    pub(crate) root: OnceLock<PathBuf>,
 }
 
 impl Engine {
     /// An Engine that was not looked for yet.
     pub(crate) fn new(socket: PathBuf) -> Self {
         let why = format!("Docker Engine at {} was not asked yet", socket.display());
-        Self { socket, state: watch::channel(Err(why)).0, was_there: AtomicBool::new(false) }
+        Self { socket, state: watch::channel(Err(why)).0, was_there: AtomicBool::new(false), root: OnceLock::new() }
     }
 
     /// The client, or the sentence that says why there is none.

@@ -100,6 +100,11 @@ impl DockerRuntime {
         self.shared.engine.client().map(drop)
     }
 
+    /// The folder of the Engine's images and containers, once the Engine has named it. It may be on another machine.
+    pub fn root(&self) -> Option<std::path::PathBuf> {
+        self.shared.engine.root.get().cloned()
+    }
+
     /// Answers a pull from the Engine's store. Returns whether the store has an image that needs no registry.
     pub fn give_present<'a>(&'a self, pull: PullId, name: &'a str, policy: PullPolicy) -> BoxFuture<'a, bool> {
         Box::pin(async move {

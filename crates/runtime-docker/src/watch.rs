@@ -49,8 +49,14 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
             *shared.network_ready.lock().await = false;
             looked.send_replace(true);
             if !std::mem::replace(&mut swept, true) {
-                let docker = docker.clone();
-                tokio::spawn(async move { sweep::abandoned(&docker).await });
+                let (docker, shared) = (docker.clone(), Arc::clone(&shared));
+                tokio::spawn(async move {
+                    if let Some(root) = docker.info().await.ok().and_then(|info| info.docker_root_dir) {
+                        shared.engine.root.get_or_init(|| root.into());
+                    }
+                    drop(shared);
+                    sweep::abandoned(&docker).await;
+                });
             }
             follow(&shared, &docker).await;
             shared.doubt(None);

@@ -222,6 +222,7 @@ impl Container {
         Some(Usage {
             cpu_nanos: u64::try_from(core_time(used).as_nanos()).unwrap_or(u64::MAX),
             memory_bytes: self.memory.used(),
+            processes: 0,
             fuel: metered.then_some(used),
         })
     }

@@ -156,6 +156,7 @@ impl Account {
         Usage {
             cpu_nanos: self.cpu_nanos.load(Ordering::Relaxed),
             memory_bytes: self.memory.used(),
+            processes: 0,
             fuel: self.metered.then(|| self.fuel_used.load(Ordering::Relaxed)),
         }
     }

@@ -262,7 +262,14 @@ impl Compiler {
         self.images.inspect(name, self.files.dir())
     }
 
-    /// Removes compiled code of an image that is gone.
+    /// Removes the code of images that left the store unnoticed: by a newer pull, or while the node was down.
+    pub(crate) fn forget_orphans(&self) {
+        for digest in self.files.digests().iter().filter(|digest| !self.images.knows(digest)) {
+            self.forget(digest);
+        }
+    }
+
+    /// Removes an image's compiled code. Running guests keep theirs, and the next container compiles the image again.
     pub(crate) fn forget(&self, digest: &str) {
         self.kept().programs.retain(|(kept, _), _| kept != digest);
         self.files.remove(digest);

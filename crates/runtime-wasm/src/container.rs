@@ -211,6 +211,8 @@ pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
 
 /// Runs a container to its end. The permit is for its one instance, or for a service's start.
 pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit: OwnedSemaphorePermit) -> Exit {
+    let ending = container.environment.platform.ending.clone();
+    container.account.memory.on_kill(move || Ending::Kill.ask(&ending));
     let mut exit = command(shared, container, permit).await;
     if container.program.code().handler().is_some() {
         // A service's start succeeds or fails by design: no status is lost.
@@ -219,6 +221,9 @@ pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit
             // Boxed, so that a command's task has no room for a service.
             exit = Box::pin(service::serve(shared, container)).await;
         }
+    }
+    if let Some(cause) = container.account.memory.killed().filter(|_| exit.code != 0) {
+        exit = exit::out_of_memory(cause);
     }
     let path = container.termination_message.clone();
     let left = tokio::task::spawn_blocking(move || volume::termination_message(&path)).await.ok().flatten();

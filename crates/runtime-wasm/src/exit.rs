@@ -1,7 +1,7 @@
 //! How guests of WASI end: with an exit code of their own, as they were asked to, or as [`coracle_guest_contract::exit`] says.
 
 use coracle_guest_contract::exit;
-pub(crate) use coracle_guest_contract::exit::{code, explanation, failed, killed, over_a_limit};
+pub(crate) use coracle_guest_contract::exit::{code, explanation, failed, killed, out_of_memory, over_a_limit};
 use coracle_node::runtime::{EXIT_STATUS_UNKNOWN, Exit};
 use wasmtime_wasi::I32Exit;
 

@@ -14,6 +14,7 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use crate::account::Account;
 use crate::flow::{GuestIn, GuestOut};
+use crate::limiter::Limiter;
 use crate::open_files;
 use crate::outgoing::Outgoing;
 use crate::platform::Platform;
@@ -44,7 +45,7 @@ pub(crate) struct Guest {
     pub(crate) network: GuestNetwork,
     /// The sockets of a core module.
     pub(crate) descriptors: Descriptors,
-    memory: InstanceMemory,
+    memory: Limiter,
     account: Arc<Account>,
     /// The remaining fuel at the last check.
     fuel: u64,
@@ -173,12 +174,12 @@ impl Environment {
             surroundings: Arc::clone(&self.surroundings),
             network,
             descriptors: Descriptors::default(),
-            memory: InstanceMemory::new(Arc::clone(&account.memory)),
+            memory: Limiter(InstanceMemory::new(Arc::clone(&account.memory))),
             account: Arc::clone(account),
             fuel: 0,
         };
         let mut store = Store::new(&code.flavor.engine, guest);
-        store.limiter(|guest| &mut guest.memory);
+        store.limiter_async(|guest| &mut guest.memory);
         store.set_max_component_handles(HANDLES_MAX);
         if let Some(tasks) = store.concurrent_resource_table() {
             tasks.set_max_capacity(HANDLES_MAX);

@@ -38,6 +38,7 @@ mod exchange;
 mod exit;
 mod flow;
 mod guest;
+mod limiter;
 mod line;
 mod network;
 mod outgoing;
@@ -62,6 +63,7 @@ mod shares;
 mod terminal;
 mod tools;
 
+pub use coracle_guest_contract::NodeMemory;
 pub use error::Error;
 pub use options::{Placement, WasmOptions};
 pub use runtime::WasmRuntime;

@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use coracle_base::Timestamp;
+use coracle_guest_contract::NodeMemory;
 use coracle_images::{BuiltinImages, Registries};
 
 /// Where guests run, and by which clock.
@@ -45,8 +47,8 @@ pub struct WasmOptions {
     pub compile_concurrency: usize,
     /// Whether a large image starts on quickly compiled code until its optimised code is ready. The default is true; it applies on x86-64.
     pub quick_start: bool,
-    /// The most linear memory of all guests together, in bytes.
-    pub memory_total: u64,
+    /// The memory of all guests together, which runtimes may share. The default has no limit: a node gives one that fits its machine.
+    pub memory: Arc<NodeMemory>,
     /// How registries are reached; `None`: nothing is fetched, and images are imported or built in. Nothing is fetched inline either: a
     /// real transfer takes time that a paused clock knows nothing of.
     pub registries: Option<Registries>,
@@ -65,7 +67,7 @@ impl Default for WasmOptions {
             // A compilation uses every core itself; a second one keeps them busy where the first is sequential.
             compile_concurrency: 2,
             quick_start: true,
-            memory_total: 16 << 30,
+            memory: Arc::new(NodeMemory::new(u64::MAX)),
             registries: Some(Registries::default()),
             builtin_images: None,
         }
@@ -81,7 +83,7 @@ impl fmt::Debug for WasmOptions {
             .field("max_instances", &self.max_instances)
             .field("compile_concurrency", &self.compile_concurrency)
             .field("quick_start", &self.quick_start)
-            .field("memory_total", &self.memory_total)
+            .field("memory", &self.memory)
             .field("registries", &self.registries)
             .field("builtin_images", &self.builtin_images.is_some())
             .finish()

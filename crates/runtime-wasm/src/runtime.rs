@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_guest_contract::offers::Calls;
-use coracle_guest_contract::{NodeMemory, absent, code_size};
+use coracle_guest_contract::{absent, code_size};
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore, files};
 use coracle_node::canonical_image_name;
 use coracle_node::runtime::{
@@ -109,7 +109,7 @@ impl WasmRuntime {
             guests,
             io: io.clone(),
             instances,
-            memory: Arc::new(NodeMemory::new(options.memory_total)),
+            memory: options.memory,
             network: Arc::default(),
             pods_dir,
             checking_roots: Arc::default(),
@@ -126,11 +126,16 @@ impl WasmRuntime {
     /// Waits for the disk. Fails on an invalid name, on bytes that are not WebAssembly, and beyond
     /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
-        self.shared.images.import_with(name, bytes, |image| {
+        let replaced = canonical_image_name(name).ok().and_then(|name| self.shared.images.find(&name));
+        let imported = self.shared.images.import_with(name, bytes, |image| {
             if self.threads.is_some() && code_size(bytes) >= LARGE {
                 self.shared.compile_ahead(image.clone());
             }
-        })
+        });
+        if let Some(replaced) = replaced.filter(|replaced| !self.shared.images.knows(&replaced.digest)) {
+            self.shared.compiler.forget(&replaced.digest);
+        }
+        imported
     }
 
     /// Whether it has an image of this name, imported or built in.

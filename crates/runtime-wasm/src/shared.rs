@@ -77,22 +77,30 @@ impl Shared {
         Ok(info)
     }
 
-    /// The disk usage and the removable images.
+    /// The disk usage and the removable images. First it removes the compiled code of images that are gone.
     pub(crate) fn stored(&self) -> (DiskUse, Vec<StoredImage>) {
+        self.compiler.forget_orphans();
         let mut images: BTreeMap<String, u64> = BTreeMap::new();
-        for (name, image) in self.images.fetched() {
-            images.insert(image.id(&name), image.size + self.compiler.size(&image.digest));
+        for (name, image) in self.images.named() {
+            let fetched = if image.manifest.is_some() { image.size } else { 0 };
+            let size = fetched + self.compiler.size(&image.digest);
+            images.extend((size > 0).then(|| (image.id(&name), size)));
         }
         let images = images.into_iter().map(|(id, size)| StoredImage { id, size }).collect();
         (disk_use(&self.pods_dir), images)
     }
 
-    /// Removes every name of an image, and its compiled code with the last.
+    /// Removes every name of a fetched image, and its compiled code with the last. An imported image loses only its code.
     pub(crate) fn remove_image(&self, id: &str) -> Result<u64, String> {
         let names: Vec<(String, Image)> =
-            self.images.fetched().into_iter().filter(|(name, image)| image.id(name) == id).collect();
+            self.images.named().into_iter().filter(|(name, image)| image.id(name) == id).collect();
         let Some((_, image)) = names.first() else { return Err(format!("image {id:?} is not there")) };
-        let freed = image.size + self.compiler.size(&image.digest);
+        let code = self.compiler.size(&image.digest);
+        if image.manifest.is_none() {
+            self.compiler.forget(&image.digest);
+            return Ok(code);
+        }
+        let freed = image.size + code;
         let digest = image.digest.clone();
         for (name, _) in &names {
             self.images.remove(name).map_err(|error| error.to_string())?;

@@ -64,7 +64,7 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         });
-        let memory = Arc::new(NodeMemory::new(crate::options::WasmOptions::default().memory_total));
+        let memory = Arc::new(NodeMemory::new(u64::MAX));
         let account = Arc::new(Account::new(&Limits::default(), &PodAccount::default(), &memory, &slicing));
         handle.spawn(Sliced::new(guest, account, slicing.clone()));
         assert_eq!(said.recv(), Ok("spins"));

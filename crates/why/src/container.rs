@@ -216,6 +216,11 @@ impl Container<'_> {
     fn ended(&self, end: &Value) -> Finding {
         let name = self.name;
         match text(&end["reason"]) {
+            "OOMKilled" if message(end).starts_with("the node's") => {
+                Finding::failing(format!("Container {name} ran out of memory: {}.", message(end)))
+                    .detail("The node ends the guest that is furthest above its memory request.")
+                    .advise("Set resources.requests.memory to the program's need, or make the program use less.")
+            }
             "OOMKilled" => {
                 let limit = self.spec["resources"]["limits"]["memory"].as_str();
                 let limit = limit.map_or_else(|| "the node allows".into(), |limit| format!("its limit of {limit}"));

@@ -6,8 +6,30 @@ use crate::finding::Finding;
 use crate::value::{condition, items, message, name, text, word};
 use crate::{Sight, relative};
 
-/// The conditions that are a fault while they are true.
-const FAULTS: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable"];
+/// The conditions that are a fault while they are true, each with its remedy.
+const FAULTS: [(&str, &str); 4] = [
+    ("MemoryPressure", "Give the pods memory requests and limits, stop other programs, or add memory."),
+    (
+        "DiskPressure",
+        "Free space on the disks of the data directory and of Docker Engine: unused claims, images, other files.",
+    ),
+    ("PIDPressure", "Stop the programs with the most processes, or raise the limit of the kernel or the cgroup."),
+    ("NetworkUnavailable", "Check the program that sets this condition."),
+];
+
+/// The faults of a node that keep new pods away.
+pub(crate) fn fault(node: &Value) -> Option<Finding> {
+    let faults: Vec<_> = FAULTS.into_iter().filter(|(fault, _)| condition(node, fault)["status"] == "True").collect();
+    let told: Vec<_> =
+        faults.iter().map(|(fault, _)| format!("{fault}: {}", message(condition(node, fault)))).collect();
+    let mut finding = Finding::failing(format!("Node {} reports {}.", name(node), told.join("; and ")));
+    if faults.first()?.0.ends_with("Pressure") {
+        finding = finding
+            .detail("The node evicts pods, and its taint keeps new ones away until five minutes after the shortage.")
+            .detail("The option --eviction-hard of `coracle up` sets the thresholds.");
+    }
+    Some(faults.into_iter().fold(finding, |finding, (_, remedy)| finding.advise(remedy)))
+}
 
 /// The fault that stops all pods of a node. `node` is null where the caller may not read it.
 pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: &Value) -> Option<Finding> {
@@ -37,11 +59,8 @@ pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: &Value) -> Option<Find
 
 pub(crate) fn find(sight: &Sight<'_>, node: &Value) -> Finding {
     let name = name(node);
-    if let Some(finding) = outage(sight, name, node) {
+    if let Some(finding) = outage(sight, name, node).or_else(|| fault(node)) {
         return finding;
-    }
-    if let Some(fault) = FAULTS.into_iter().find(|fault| condition(node, fault)["status"] == "True") {
-        return Finding::failing(format!("Node {name} reports {fault}: {}.", message(condition(node, fault))));
     }
     if condition(node, "Ready").is_null() {
         return Finding::waiting(format!("Node {name} has not reported its status yet."));

@@ -66,7 +66,7 @@ pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
         return finding;
     }
     if node.is_empty() {
-        return unscheduled(pod);
+        return without_room(sight, pod).unwrap_or_else(|| unscheduled(pod));
     }
     if let Some(finding) = container::worst(sight, pod, &events) {
         return finding;
@@ -174,6 +174,19 @@ const REFUSALS: [(&str, &str, &str); 8] = [
     ("were unschedulable", "Every node is cordoned", "Open a node with `kubectl uncordon`."),
     ("no nodes available", "The cluster has no node", "Start a member without `--nodes 0`."),
 ];
+
+/// The pressure of a node, where taints alone keep the pod from every node. A toleration would be the wrong remedy then.
+fn without_room(sight: &Sight<'_>, pod: &Value) -> Option<Finding> {
+    let scheduled = condition(pod, "PodScheduled");
+    let said = message(scheduled).split(". preemption:").next().unwrap_or_default();
+    let (part, ..) = REFUSALS.iter().find(|(part, ..)| said.contains(part))?;
+    if *part != "untolerated taint" || said.contains("Insufficient ") {
+        return None;
+    }
+    let nodes = sight.list(NODES, "").ok()?;
+    let finding = nodes.iter().take(EXAMINED_MAX).find_map(|node| node::fault(&whole(node)))?;
+    Some(finding.detail(format!("The scheduler says: {said}.")).weighs(Weight::Crowded))
+}
 
 fn unscheduled(pod: &Value) -> Finding {
     let (spec, scheduled) = (&pod["spec"], condition(pod, "PodScheduled"));

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::names::unique;
-use super::{address, docker};
+use super::{MemoryCgroup, address, docker};
 
 const REDIRECTED: &str = "another cluster's rules redirect the connections to containers: stop that cluster, \
                           or remove its leftovers as docs/network.md says";
@@ -26,6 +26,8 @@ pub(crate) enum Need {
     OwnDocker,
     /// The rights of root.
     Root,
+    /// A memory cgroup of the test's own.
+    Cgroups,
     /// A registry of the test's own: Debian's `docker-registry`.
     Registry,
     /// Network namespaces: `ip`, `iptables`, and root.
@@ -67,6 +69,7 @@ impl Need {
             Self::OwnDocker => missing(is_root(), "only root can start a Docker Engine")
                 .or_else(|| missing(succeeds("dockerd", &["--version"]), "dockerd is not installed")),
             Self::Root => missing(is_root(), "the tests do not run as root"),
+            Self::Cgroups => missing(MemoryCgroup::new(1 << 30).is_some(), "this user cannot make a memory cgroup"),
             Self::Registry => missing(succeeds("docker-registry", &["--version"]), "docker-registry is not installed"),
             Self::Namespaces => missing(succeeds("ip", &["-V"]), "ip is not installed (Debian: iproute2)")
                 .or_else(|| missing(succeeds("iptables", &["--version"]), "iptables is not installed"))

@@ -41,8 +41,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         }
         ImageCommand::Ls { which } => {
             let images = match reach(&which).await? {
-                Some(connection) => serde_json::from_value(connection.get(PATH).await?["images"].take())
-                    .context("the answer is no list of images")?,
+                Some(connection) => stored(&connection).await?,
                 None => store(&which)?.list()?,
             };
             list(&images);
@@ -50,10 +49,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         }
         ImageCommand::Rm { name, which } => {
             match reach(&which).await? {
-                Some(connection) => {
-                    let path = format!("{PATH}?name={}", encode(&name));
-                    connection.json(Method::DELETE, &path, "application/json", &serde_json::Value::Null).await?;
-                }
+                Some(connection) => remove(&connection, &name).await?,
                 None => store(&which)?.remove(&name)?,
             }
             say(&format!("image {name} removed"));
@@ -73,6 +69,17 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
     }
     imported(&serde_json::from_slice(&body).context("the answer is no image")?);
     Ok(())
+}
+
+/// The images of a running member.
+pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> {
+    serde_json::from_value(connection.get(PATH).await?["images"].take()).context("the answer is no list of images")
+}
+
+/// Removes an image and its compiled code from a running member.
+pub(super) async fn remove(connection: &Connection, name: &str) -> Result<()> {
+    let path = format!("{PATH}?name={}", encode(name));
+    connection.json(Method::DELETE, &path, "application/json", &serde_json::Value::Null).await.map(drop)
 }
 
 pub(super) fn read(file: &Path) -> Result<Vec<u8>> {

@@ -40,6 +40,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         memory: false,
         nodes: join.nodes,
         max_pods: join.max_pods,
+        pressure: join.pressure,
         members: 1,
         fake_nodes: 0,
         node_grace: None,

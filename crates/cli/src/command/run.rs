@@ -23,6 +23,20 @@ use crate::terminal::{data, note, say};
 /// The label that marks the objects of this command. It replaces no others.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "coracle-run";
+/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its compiled code on every member.
+const REVISIONS_KEPT: u32 = 2;
+/// The lists of the objects that may name an image.
+const WORKLOADS: [&str; 9] = [
+    "/apis/apps/v1/deployments",
+    "/apis/apps/v1/replicasets",
+    "/apis/apps/v1/statefulsets",
+    "/apis/apps/v1/daemonsets",
+    "/apis/apps/v1/controllerrevisions",
+    "/apis/batch/v1/cronjobs",
+    "/apis/batch/v1/jobs",
+    "/api/v1/replicationcontrollers",
+    "/api/v1/pods",
+];
 /// How often the Deployment is looked at.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// How long a state lasts before the user hears of it.
@@ -40,7 +54,7 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     }
     // The tag follows the content, so a changed file rolls out and an unchanged one does not.
     let image = match file {
-        Some(file) => format!("coracle.local/{name}:{}", fingerprint(&image::read(file)?)),
+        Some(file) => format!("{}{}", before_tag(&name), fingerprint(&image::read(file)?)),
         None => run.source.clone(),
     };
     let objects = objects(&run, &name, &image, file.is_some());
@@ -62,7 +76,13 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     up::apply(&connection, &Manifests { objects, images: Vec::new() }).await?;
     let kinds = if run.no_service { "deployment" } else { "deployment,service" };
     let removal = format!("kubectl delete {kinds} {name}{}", status::scope(Some(&run.namespace)));
-    if !becomes_ready(&connection, &run.namespace, &name).await? {
+    let is_ready = becomes_ready(&connection, &run.namespace, &name).await?;
+    if file.is_some()
+        && let Err(error) = remove_unused_images(&connection, &entry, &name).await
+    {
+        note(&format!("Earlier images of {name} stay until you run this command again: {error}"));
+    }
+    if !is_ready {
         bail!(
             "{name} is not ready, and the cluster keeps trying; run the command again with other options, or: {removal}"
         );
@@ -73,6 +93,11 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     }
     say(&format!("Remove it with: {removal}"));
     Ok(())
+}
+
+/// The name of a program's images up to their tag.
+fn before_tag(name: &str) -> String {
+    format!("coracle.local/{name}:")
 }
 
 /// `hello-world` for `target/Hello_World.wasm` and for `example.com/hello-world:1`.
@@ -100,7 +125,10 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
     let labels = json!({"app": name, MANAGED_BY: MANAGER});
     let metadata = json!({"name": name, "namespace": run.namespace, "labels": labels});
     let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
-    let spec = json!({"replicas": run.replicas, "selector": {"matchLabels": labels}, "template": template});
+    let mut spec = json!({"replicas": run.replicas, "selector": {"matchLabels": labels}, "template": template});
+    if is_imported {
+        spec["revisionHistoryLimit"] = REVISIONS_KEPT.into();
+    }
     let mut objects = vec![json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec})];
     if !run.no_service {
         // By the port's name the old pods serve on while a new port rolls out.
@@ -153,6 +181,33 @@ async fn import_everywhere(connection: &Connection, entry: &Entry, image: &str, 
     }
     for (server, error) in failures {
         note(&format!("The member at {server} lacks the image until you run this command again: {error}"));
+    }
+    Ok(())
+}
+
+/// Removes the program's earlier images that no workload names. A node never removes an imported image by itself.
+async fn remove_unused_images(connection: &Connection, entry: &Entry, name: &str) -> Result<()> {
+    let servers = members::servers(&members::read(connection).await?);
+    let remote = servers.iter().map(|server| Connection::to_one(&Entry { server: server.clone(), ..entry.clone() }));
+    let remote = remote.collect::<Result<Vec<_>>>()?;
+    let mut unused = Vec::new();
+    for member in if remote.len() < 2 { std::slice::from_ref(connection) } else { &remote } {
+        // The import has reported a member that does not answer.
+        let images = image::stored(member).await.unwrap_or_default().into_iter().map(|image| image.name);
+        unused.extend(images.filter(|image| image.starts_with(&before_tag(name))).map(|image| (member, image)));
+    }
+    for path in WORKLOADS {
+        if unused.is_empty() {
+            break;
+        }
+        let objects = connection.get(path).await?.to_string();
+        unused.retain(|(_, image)| !objects.contains(image));
+    }
+    for (member, image) in unused {
+        // The members of one process share their removals, so the image may be gone.
+        if image::stored(member).await?.iter().any(|stored| stored.name == image) {
+            image::remove(member, &image).await?;
+        }
     }
     Ok(())
 }

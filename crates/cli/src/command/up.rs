@@ -151,7 +151,10 @@ async fn start(
     let last = data_dir.map(coracle::last_address).transpose()?.flatten();
     let listen = up.listen.or(last).unwrap_or(LISTEN);
     let mut builder = Cluster::builder().listen(listen).members(up.members).nodes(up.nodes).fake_nodes(up.fake_nodes);
-    builder = builder.max_pods(up.max_pods);
+    builder = builder.max_pods(up.max_pods).eviction_hard(up.pressure.eviction_hard.clone().unwrap_or_default());
+    if let Some(bytes) = up.pressure.reserved_memory {
+        builder = builder.reserved_memory(bytes);
+    }
     builder = builder.feature_level(up.feature_level);
     if let Some(name) = &up.name {
         builder = builder.name(name);

@@ -8,7 +8,8 @@ use coracle_node::Capacity;
 use crate::{ClusterBuilder, ClusterClock};
 
 impl ClusterBuilder {
-    /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the machine's size, and 110 pods.
+    /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the size of the machine or the cgroup, and 110 pods.
+    /// All of a stated capacity is allocatable, unless the builder also states reserved memory.
     ///
     /// A new node with more than 127 pods gets a larger address range, if the cluster's range has room. The maximum is ten thousand pods.
     #[must_use]
@@ -24,6 +25,24 @@ impl ClusterBuilder {
     #[must_use]
     pub fn max_pods(mut self, pods: u32) -> Self {
         self.max_pods = Some(pods);
+        self
+    }
+
+    /// The bytes of memory that pods cannot get. The default is a quarter of the machine's or the cgroup's memory, and at most 2 GiB.
+    ///
+    /// The start fails if pods would get nothing. Fake nodes and virtual time reserve nothing.
+    #[cfg(feature = "wasm")]
+    #[must_use]
+    pub fn reserved_memory(mut self, bytes: u64) -> Self {
+        self.reserved_memory = Some(bytes);
+        self
+    }
+
+    /// The thresholds below which a node reports pressure and evicts pods. Fake nodes and virtual time never measure the machine.
+    #[cfg(feature = "wasm")]
+    #[must_use]
+    pub fn eviction_hard(mut self, thresholds: crate::EvictionThresholds) -> Self {
+        self.eviction = thresholds;
         self
     }
 

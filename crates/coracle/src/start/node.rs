@@ -37,7 +37,7 @@ pub(crate) fn start_loop(site: &Site, member: &mut Member) -> mpsc::UnboundedSen
 }
 
 #[cfg(not(feature = "wasm"))]
-async fn join(_site: &Site, _member: &Member, _news: &mpsc::UnboundedSender<News>) -> Result<Joining, Error> {
+async fn join(_site: &Site, _member: &mut Member, _news: &mpsc::UnboundedSender<News>) -> Result<Joining, Error> {
     let message = "this build has no container runtime: enable the feature `wasm`, or use fake nodes";
     Err(Error::new(crate::ErrorKind::Invalid, message))
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use coracle_disk::DataDirectory;
 use coracle_node::runtime::{Runtime, RuntimeHost};
 use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature};
-use coracle_runtime_wasm::{Placement, WASMTIME_VERSION, WasmRuntime};
+use coracle_runtime_wasm::{NodeMemory, Placement, WASMTIME_VERSION, WasmRuntime};
 use tokio::sync::mpsc;
 
 use super::machine::{describe_machine, machine_capacity};
 use super::registration::register;
+use super::supplies::{self, Meter};
 use crate::member::{Member, Site};
 use crate::node::{Carrier, Host, Joining, Keeper, News};
 use crate::process::Process;
@@ -20,8 +21,12 @@ use crate::{ClusterClock, Error, images};
 const VIRTUAL_CAPACITY: Capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
 
 /// Makes the node that runs pods, and its Node object unless the cluster has it.
-pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSender<News>) -> Result<Joining, Error> {
-    let (options, process) = (&site.settings, &member.process);
+pub(super) async fn join(
+    site: &Site,
+    member: &mut Member,
+    news: &mpsc::UnboundedSender<News>,
+) -> Result<Joining, Error> {
+    let (options, process) = (&site.settings, &Arc::clone(&member.process));
     let (directory, address) = (site.directory_of(member.id), site.node_address(member.id));
     let mut config = NodeConfig::new(site.name_of(member.id));
     config.service_account_tokens = true;
@@ -31,7 +36,7 @@ pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSen
         config.cluster_dns = coracle_network::dns::address(&process.view()).into_iter().collect();
     }
     config.container_runtime_version = format!("wasmtime://{WASMTIME_VERSION}");
-    let placement = match options.clock {
+    let (placement, memory) = match options.clock {
         ClusterClock::System => {
             if let Some(address) = address {
                 config.address = address;
@@ -41,12 +46,15 @@ pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSen
             for runtime in config.runtimes.values_mut() {
                 runtime.features.insert(RuntimeFeature::HostPaths);
             }
-            Placement::Threads
+            let limit = supplies::reserve(options, &mut config)?;
+            let memory = process.images.guest_memory.get_or_init(|| Arc::new(NodeMemory::new(limit)));
+            (Placement::Threads, Arc::clone(memory))
         }
         // Nothing of the machine's shows: runs are alike on any.
         ClusterClock::Virtual => {
             config.capacity = options.capacity_or(|| VIRTUAL_CAPACITY);
-            Placement::Inline { wall: process.now().wall, seed: process.fork_rng().next_u64() }
+            let placement = Placement::Inline { wall: process.now().wall, seed: process.fork_rng().next_u64() };
+            (placement, Arc::new(NodeMemory::new(config.capacity.memory)))
         }
     };
     #[cfg(feature = "docker")]
@@ -62,7 +70,12 @@ pub(super) async fn join(site: &Site, member: &Member, news: &mpsc::UnboundedSen
         process: Arc::downgrade(process),
     });
     let folder = directory.as_ref().map(DataDirectory::path);
-    let runtime = Making { site, process, folder, placement, host }.runtimes(&mut config)?;
+    if options.clock == ClusterClock::System {
+        let (process, node, guests) = (Arc::clone(process), config.name.clone(), Arc::clone(&memory));
+        let meter = Meter { process, node, folder: folder.map_or_else(std::env::temp_dir, Path::to_owned), guests };
+        member.spawn("the measurement of the machine", meter.run(news.clone()));
+    }
+    let runtime = Making { site, process, folder, placement, memory, host }.runtimes(&mut config)?;
     let (keeper, checkpoint) = match directory {
         Some(directory) => {
             let (keeper, checkpoint) = Keeper::open(directory, &config.name);
@@ -82,6 +95,7 @@ pub(super) struct Making<'a> {
     /// The member's data directory.
     pub(super) folder: Option<&'a Path>,
     pub(super) placement: Placement,
+    memory: Arc<NodeMemory>,
     pub(super) host: Arc<dyn RuntimeHost>,
 }
 
@@ -100,7 +114,8 @@ impl Making<'_> {
     pub(super) fn wasm(&self, config: &NodeConfig, host: Arc<dyn RuntimeHost>) -> Result<Arc<WasmRuntime>, Error> {
         let (options, pods) = (&self.site.settings, config.capacity.pods);
         let (builtin, registries) = (options.images.clone(), options.registries.0.clone());
-        let wasm = images::start_wasm(self.folder, pods, self.placement.clone(), builtin, registries, host)?;
+        let (placement, memory) = (self.placement.clone(), Arc::clone(&self.memory));
+        let wasm = images::start_wasm(self.folder, pods, placement, memory, builtin, registries, host)?;
         self.process.images.set(&config.name, Arc::clone(&wasm), &options.images);
         Ok(wasm)
     }

@@ -126,6 +126,10 @@ async fn a_missing_config_map_of_a_volume_is_named() {
 async fn too_little_memory_is_named_in_the_container_and_on_the_nodes() {
     let found = why_pod("image: 'greedy:1', resources: {limits: {memory: 16Mi}}", "").await;
     fails(&found, "Container c ran out of memory: it needs more than its limit of 16Mi.");
+    let small = with_guests().node_capacity(1_000, 16 << 20, 10).start().await.unwrap();
+    plant(&small, &pod("image: 'greedy:1'", "")).await;
+    let cause = "Container c ran out of memory: the node's 16777216 bytes of memory for Wasm guests are used up.";
+    fails(&why(&small, "pod").await, cause);
     let found = why_pod("image: 'idle:1', resources: {limits: {memory: 1Ti}}", "").await;
     fails(&found, "No node has enough free memory for the pod, whose containers request 1Ti.");
 }

@@ -128,6 +128,16 @@ impl Pods {
         self.workers.iter().filter(|(_, worker)| worker.limits_storage()).map(|(uid, _)| uid)
     }
 
+    /// The pods that an eviction could end. A stopping pod is among them, because its grace period may be long.
+    pub(super) fn evictable(&self) -> impl Iterator<Item = &PodView> {
+        self.workers.values().filter(|worker| worker.is_evictable()).map(|worker| worker.pod())
+    }
+
+    /// Whether a pod's containers and files are gone.
+    pub(super) fn is_cleaned_up(&self, uid: &Uid) -> bool {
+        self.workers.get(uid).is_none_or(|worker| worker.is_cleaned_up())
+    }
+
     /// The ids of the images that containers have.
     pub(super) fn images(&self) -> BTreeSet<String> {
         self.workers.values().flat_map(|worker| worker.images()).map(str::to_owned).collect()
@@ -248,7 +258,8 @@ impl Pods {
             if worker.is_new() {
                 self.touched.settle(&self.workers, &mut self.ledger);
                 let shared = &*context.shared;
-                let checked = admission::check(worker.pod(), &self.ledger, &shared.config, &shared.node_labels);
+                let checked = admission::check_pressure(worker.pod(), &shared.pressure)
+                    .and_then(|()| admission::check(worker.pod(), &self.ledger, &shared.config, &shared.node_labels));
                 if let Err(rejection) = checked {
                     worker.reject(rejection, context);
                 }
@@ -351,7 +362,8 @@ impl Pods {
         }
     }
 
-    fn with(&mut self, uid: &Uid, tell: impl FnOnce(&mut PodWorker)) {
+    /// Gives an input to the worker of a pod, if it has one.
+    pub(super) fn with(&mut self, uid: &Uid, tell: impl FnOnce(&mut PodWorker)) {
         if let Some(worker) = self.workers.get_mut(uid) {
             tell(worker);
             self.touched.insert(uid.clone());

@@ -8,6 +8,7 @@ mod ending;
 mod harness;
 mod images;
 mod order_and_probes;
+mod pressure;
 mod pretence;
 mod readiness;
 mod refusals;

@@ -251,6 +251,8 @@ pub struct Terminal {
 pub struct Limits {
     /// Bytes of memory; a container that grows beyond ends as `OOMKilled`.
     pub memory: Option<u64>,
+    /// `requests.memory` in bytes. When all guests' memory is used up, the guest furthest above its request ends.
+    pub memory_request: u64,
     /// Thousandths of a core.
     pub cpu_millis: Option<u64>,
     /// `requests.cpu` in thousandths of a core: the container's weight under contention.

@@ -104,6 +104,13 @@ impl CodeFiles {
         self.load(flavor, digest).map_or_else(|| code.load(&flavor.engine), Ok)
     }
 
+    /// The digest of each file's image.
+    pub(super) fn digests(&self) -> Vec<String> {
+        let entries = self.dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
+        let digest = |name: &str| Some(format!("sha256:{}", name.strip_suffix(".cwasm")?.split_once('-')?.0));
+        entries.filter_map(|entry| digest(entry.file_name().to_str()?)).collect()
+    }
+
     /// Removes an image's files.
     pub(super) fn remove(&self, digest: &str) {
         let (Some(dir), Some(hex)) = (self.dir(), digest.strip_prefix("sha256:")) else { return };

@@ -1,6 +1,7 @@
 //! Images of a registry, from the pull to the run and the removal.
 
 use coracle_node::runtime::{ImageInfo, PullPolicy, RuntimeCommand, RuntimeEvent};
+use coracle_runtime_wasm::WasmOptions;
 use serde_json::json;
 
 use crate::registry::{IMAGE_CONFIG, Registry, WASM_CONFIG};
@@ -60,4 +61,20 @@ fn images_that_were_fetched_can_be_removed_and_imported_ones_are_not_told_of() {
     });
     assert!(removed.is_ok(), "{removed:?}");
     assert_eq!(world.runtime.list().len(), 1);
+}
+
+#[test]
+fn compiled_code_goes_with_a_replaced_image_and_without_any_image() {
+    let (state, mut options) = (tempfile::tempdir().unwrap(), WasmOptions::default());
+    options.state_dir = Some(state.path().to_owned());
+    let (world, compiled) = (World::with(options), state.path().join("compiled"));
+    for instance in 0..2 {
+        let module = format!(r#"(module (memory {instance}) (func (export "_start")))"#);
+        world.run(&module, |spec| spec.id.instance = instance);
+    }
+    assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
+    std::fs::write(compiled.join("0123-4567.cwasm"), "of an image that was removed while the node was down").unwrap();
+    world.send(RuntimeCommand::ListImages);
+    world.host.wait("Images", |event| matches!(event, RuntimeEvent::Images { .. }).then_some(()));
+    assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
 }

@@ -1,9 +1,10 @@
 //! Memory, CPU and fuel.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use coracle_node::runtime::{GUEST_ROOT_BYTES_MAX, RuntimeCommand, RuntimeEvent};
-use coracle_runtime_wasm::WasmOptions;
+use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 
 use crate::support::{POD, World};
 
@@ -32,6 +33,22 @@ fn a_guest_one_step_past_its_memory_is_oom_killed_and_one_just_under_runs() {
     assert_eq!(run(64, 0).code, 0);
     let exit = run(65, 1);
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+}
+
+#[test]
+fn on_a_full_node_the_guest_furthest_above_its_request_is_oom_killed_and_the_growing_one_goes_on() {
+    let mut options = WasmOptions::default();
+    options.memory = Arc::new(NodeMemory::new(64 << 20));
+    let world = World::with(options);
+    let holds_60_mebibytes = r#"(module (memory 960) (func (export "_start") (loop (br 0))))"#;
+    let hog = world.launch(holds_60_mebibytes, |spec| spec.id.container = "hog".into());
+    while world.usage().memory_bytes == 0 {
+        std::thread::yield_now();
+    }
+    assert_eq!(world.run(&grows(62), |spec| spec.limits.memory_request = 62 << 20).code, 0);
+    let exit = world.exit(&hog);
+    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+    assert_eq!(exit.message.unwrap(), "the node's 67108864 bytes of memory for Wasm guests are used up");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::fake::{FakeRuntime, Script};
 use crate::runtime::{
     ContainerId, ContainerSpec, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
-    VolumeSource,
+    StoredImage, Usage, VolumeSource,
 };
 use crate::{Checkpoint, EventType, Input, NodeAgent, NodeConfig, Output, RequestId, RuntimeInfo};
 
@@ -72,6 +72,10 @@ pub(super) struct Harness {
     /// How many tokens were given, and why no more are.
     tokens: usize,
     token_refusal: Option<&'static str>,
+    /// The use of pods by name, which stands for their memory, their disk and their processes.
+    pub(super) used: BTreeMap<&'static str, u64>,
+    /// The removable images of the runtime.
+    pub(super) images: Vec<StoredImage>,
 }
 
 impl Harness {
@@ -113,7 +117,7 @@ impl Harness {
         harness
     }
 
-    fn with(config: NodeConfig) -> Self {
+    pub(super) fn with(config: NodeConfig) -> Self {
         let start = Timestamp::parse("2026-11-22T10:00:00Z").unwrap();
         let mut harness = Self {
             agent: NodeAgent::new(config.clone(), None, Rng::seeded(1)),
@@ -144,6 +148,8 @@ impl Harness {
             connected: true,
             tokens: 0,
             token_refusal: None,
+            used: BTreeMap::new(),
+            images: Vec::new(),
         };
         harness.step(Input::Tick);
         harness
@@ -421,7 +427,7 @@ impl Harness {
         (entry.key().0 <= self.now.mono).then(|| entry.remove())
     }
 
-    fn step(&mut self, input: Input) {
+    pub(super) fn step(&mut self, input: Input) {
         for output in self.agent.step(self.now, input) {
             match output {
                 Output::Request(id, request) => self.requests.push_back((id, request)),
@@ -473,8 +479,24 @@ impl Harness {
             if let (RuntimeEvent::VolumeWritten { result, .. }, Some(why)) = (&mut event, &self.volume_refusal) {
                 *result = Err(why.clone());
             }
+            self.add_usage(&mut event);
             self.sequence += 1;
             self.pending.insert((self.now.mono + delay, self.sequence), event);
+        }
+    }
+
+    fn add_usage(&mut self, event: &mut RuntimeEvent) {
+        match event {
+            RuntimeEvent::Stats(usage) => usage.extend(self.used.iter().map(|(pod, &amount)| {
+                (format!("uid-{pod}/c/0"), Usage { memory_bytes: amount, processes: amount, ..Usage::default() })
+            })),
+            RuntimeEvent::StorageMeasured { pod, used } => {
+                let bytes = pod.as_str().strip_prefix("uid-").and_then(|pod| self.used.get(pod));
+                used.containers.extend(bytes.map(|bytes| ("c".to_owned(), *bytes)));
+            }
+            RuntimeEvent::Images { images, .. } => images.clone_from(&self.images),
+            RuntimeEvent::ImageRemoved { id, .. } => self.images.retain(|image| image.id != *id),
+            _ => {}
         }
     }
 
@@ -590,6 +612,10 @@ impl Harness {
     pub(super) fn node_ready(&self) -> String {
         let node = &self.objects[&ObjectKey::new(NODES, "", "node-1")];
         condition(&node["status"], "Ready")
+    }
+
+    pub(super) fn node_status(&self) -> &Value {
+        &self.objects[&ObjectKey::new(NODES, "", "node-1")]["status"]
     }
 
     pub(super) fn node_writes(&self) -> usize {

@@ -1,0 +1,188 @@
+//! The memory of all guests together. A guest pays before it touches a page, so the limit holds at any speed of growth.
+//!
+//! At the limit this module does the work of the kernel's OOM killer, which would end the whole process.
+
+use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::{MemoryAccount, MemoryExceeded, reserve};
+
+/// The memory that guests leave free when the machine runs short, and at most a sixteenth of the machine's.
+const FREE_BYTES: u64 = 64 << 20;
+/// The memory that the process is assumed to hold besides its guests, and at most an eighth of the machine's.
+const OWN_BYTES: u64 = 256 << 20;
+
+/// The memory that all guests of a node hold, and its limit. The nodes of one process share it.
+#[derive(Debug)]
+pub struct NodeMemory {
+    /// The limit while the machine has room.
+    most: u64,
+    limit: AtomicU64,
+    pub(super) used: AtomicU64,
+    /// The accounts of containers that can be killed. The lock also keeps two shortages from choosing victims at once.
+    killable: Mutex<Vec<Weak<MemoryAccount>>>,
+}
+
+impl NodeMemory {
+    /// No memory in use, and at most `limit` bytes.
+    pub fn new(limit: u64) -> Self {
+        Self { most: limit, limit: AtomicU64::new(limit), used: AtomicU64::new(0), killable: Mutex::default() }
+    }
+
+    /// The bytes that guests can still get.
+    pub fn available(&self) -> u64 {
+        self.limit().saturating_sub(self.used.load(Ordering::Relaxed))
+    }
+
+    /// Lowers the limit while the process or other programs leave less room, and kills guests beyond the new limit.
+    ///
+    /// The arguments are bytes: the machine's memory, its available part, and the resident memory of this process.
+    pub fn follow_machine(&self, capacity: u64, available: u64, resident: u64) {
+        // Guests may not have touched their pages yet, so the difference is only a lower bound of the process's own memory.
+        let at_least = resident.saturating_sub(self.used.load(Ordering::Relaxed));
+        let own = at_least.max(resident.min(OWN_BYTES).min(capacity / 8));
+        let room = available.saturating_add(resident - own).saturating_sub(FREE_BYTES.min(capacity / 16));
+        self.limit.store(self.most.min(room), Ordering::Relaxed);
+        if self.used.load(Ordering::Relaxed) > self.limit() {
+            self.make_room(None, 0);
+        }
+    }
+
+    pub(super) fn limit(&self) -> u64 {
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    fn killable(&self) -> MutexGuard<'_, Vec<Weak<MemoryAccount>>> {
+        self.killable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add(&self, account: &Arc<MemoryAccount>) {
+        let mut killable = self.killable();
+        if killable.len() == killable.capacity() {
+            killable.retain(|account| account.strong_count() > 0);
+        }
+        killable.push(Arc::downgrade(account));
+    }
+
+    /// Charges bytes that `account` has counted already. With `overdraws`, memory that killed guests still hold counts as free.
+    pub(super) fn charge(&self, account: &MemoryAccount, bytes: u64, overdraws: bool) -> Result<(), MemoryExceeded> {
+        let limit = self.limit();
+        if account.killed().is_some() {
+            return Err(MemoryExceeded::Node { limit });
+        }
+        if reserve(&self.used, limit, bytes) {
+            return Ok(());
+        }
+        if !self.make_room(Some(account), bytes) {
+            return Err(MemoryExceeded::Node { limit });
+        }
+        if !overdraws {
+            return Err(MemoryExceeded::Reclaiming { limit });
+        }
+        self.used.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Kills the guests furthest above their requests until `bytes` more will fit. If the turn would come to `growing`, it kills
+    /// none and returns false.
+    fn make_room(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
+        let (killable, limit) = (self.killable(), self.limit());
+        let mut missing = self.used.load(Ordering::Relaxed).saturating_add(bytes).saturating_sub(limit);
+        let own_excess = growing.map(MemoryAccount::excess);
+        let mut candidates = Vec::new();
+        for account in killable.iter().filter_map(Weak::upgrade) {
+            let (used, excess) = (account.used(), account.excess());
+            if account.killed().is_some() {
+                missing = missing.saturating_sub(used);
+            } else if used > 0
+                && Some(excess) > own_excess
+                && growing.is_none_or(|own| !std::ptr::eq(own, Arc::as_ptr(&account)))
+            {
+                candidates.push((excess, used, account));
+            }
+        }
+        candidates.sort_by_key(|(excess, ..)| Reverse(*excess));
+        let mut victims = Vec::new();
+        for (_, used, account) in candidates {
+            if missing == 0 {
+                break;
+            }
+            missing = missing.saturating_sub(used);
+            victims.push(account);
+        }
+        if missing > 0 && growing.is_some() {
+            return false;
+        }
+        for victim in victims {
+            victim.kill(MemoryExceeded::Node { limit });
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_node::runtime::Limits;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn guest(node: &Arc<NodeMemory>, memory_request: u64, used: u64) -> Arc<MemoryAccount> {
+        let limits = Limits { memory_request, ..Limits::default() };
+        let account = Arc::new(MemoryAccount::in_pod(&limits, Arc::default(), Arc::clone(node)));
+        account.on_kill(|| ());
+        account.grow(used, false).unwrap();
+        account
+    }
+
+    #[test]
+    fn the_guest_furthest_above_its_request_gives_way_and_the_growing_one_waits_for_its_memory() {
+        let node = Arc::new(NodeMemory::new(100));
+        let (large, hog, small) = (guest(&node, 55, 60), guest(&node, 0, 30), guest(&node, 0, 10));
+        for _ in 0..2 {
+            assert_eq!(small.grow(1, false), Err(MemoryExceeded::Reclaiming { limit: 100 }));
+        }
+        assert_eq!([&large, &hog, &small].map(|guest| guest.killed().is_some()), [false, true, false]);
+        hog.shrink(30);
+        assert_eq!((small.grow(1, false), hog.grow(1, false)), (Ok(()), Err(MemoryExceeded::Node { limit: 100 })));
+    }
+
+    #[test]
+    fn no_guest_is_killed_for_a_growth_that_fails_anyway() {
+        let node = Arc::new(NodeMemory::new(100));
+        let (within, above, growing) = (guest(&node, 80, 80), guest(&node, 0, 20), guest(&node, 30, 0));
+        assert_eq!(growing.grow(30, false), Err(MemoryExceeded::Node { limit: 100 }));
+        assert_eq!((within.killed(), above.killed()), (None, None));
+    }
+
+    #[test]
+    fn the_buffers_of_a_connection_need_not_wait_for_the_victim() {
+        let node = Arc::new(NodeMemory::new(100));
+        let (hog, server) = (guest(&node, 0, 90), guest(&node, 0, 10));
+        assert!(server.hold(5).is_ok() && hog.killed().is_some());
+    }
+
+    #[test]
+    fn the_limit_falls_and_rises_with_the_room_that_other_programs_leave() {
+        let node = Arc::new(NodeMemory::new(768 * MIB));
+        let (hog, small) = (guest(&node, 0, 600 * MIB), guest(&node, 0, 10 * MIB));
+        node.follow_machine(1_024 * MIB, 900 * MIB, 100 * MIB);
+        assert_eq!((node.available(), hog.killed()), (158 * MIB, None));
+        // The hog has touched no page yet, and its pages no longer fit.
+        node.follow_machine(1_024 * MIB, 500 * MIB, 100 * MIB);
+        assert_eq!((hog.killed().is_some(), small.killed()), (true, None));
+        hog.shrink(600 * MIB);
+        node.follow_machine(1_024 * MIB, 900 * MIB, 100 * MIB);
+        assert_eq!(node.available(), 758 * MIB);
+    }
+
+    #[test]
+    fn a_process_that_has_grown_leaves_its_guests_less() {
+        let node = Arc::new(NodeMemory::new(768 * MIB));
+        let _guest = guest(&node, 0, 100 * MIB);
+        node.follow_machine(1_024 * MIB, 324 * MIB, 700 * MIB);
+        assert_eq!(node.available(), 260 * MIB);
+    }
+}

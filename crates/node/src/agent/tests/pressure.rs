@@ -1,0 +1,191 @@
+//! A machine that runs short: the Node's conditions, admission, and the choice of the pod to evict.
+
+use serde_json::{Value, json};
+
+use super::harness::{Harness, pod, secs};
+use crate::runtime::StoredImage;
+use crate::{Input, NodeConfig, Signal, Supply};
+
+const MIB: u64 = 1 << 20;
+
+/// Measures a signal once a second. Its capacity is 1,000 Mi.
+fn measure(h: &mut Harness, signal: Signal, available: u64, seconds: u64) {
+    for _ in 0..seconds {
+        h.step(Input::Measured([(signal, Supply { capacity: 1_000 * MIB, available })].into()));
+        h.advance(secs(1));
+    }
+}
+
+/// Runs a pod that uses this many Mi. `spec` has further fields of its spec.
+fn run(h: &mut Harness, name: &'static str, used: u64, request: Option<&str>, spec: Value) {
+    let mut pod = pod(name);
+    if let Some(request) = request {
+        pod["spec"]["containers"][0]["resources"] = json!({"requests": {"memory": request}});
+    }
+    for (field, value) in spec.as_object().into_iter().flatten() {
+        pod["spec"][field] = value.clone();
+    }
+    h.used.insert(name, used * MIB);
+    h.apply(pod);
+    h.settle();
+}
+
+fn pressure(h: &Harness) -> Vec<&str> {
+    let conditions = h.node_status()["conditions"].as_array().unwrap().iter();
+    let types = conditions.filter(|c| c["status"] == "True").filter_map(|c| c["type"].as_str());
+    types.filter(|kind| kind.ends_with("Pressure")).collect()
+}
+
+/// The pods that a shortage of a minute evicts, in order.
+fn evicted_by(h: &mut Harness, signal: Signal) -> Vec<&'static str> {
+    let mut evicted = Vec::new();
+    for _ in 0..60 {
+        measure(h, signal, 0, 1);
+        let is_new = |name: &&str| h.has(name) && h.status(name)["reason"] == "Evicted" && !evicted.contains(name);
+        let new: Vec<_> = h.used.keys().copied().filter(is_new).collect();
+        assert!(new.len() <= 1, "{new:?} went at once");
+        evicted.extend(new);
+    }
+    evicted
+}
+
+#[test]
+fn each_signal_sets_its_condition_until_five_minutes_after_the_shortage() {
+    for (signal, condition) in [
+        (Signal::Memory, "MemoryPressure"),
+        (Signal::NodeDisk, "DiskPressure"),
+        (Signal::ImageDisk, "DiskPressure"),
+        (Signal::Inodes, "DiskPressure"),
+        (Signal::Pids, "PIDPressure"),
+    ] {
+        let mut h = Harness::new();
+        measure(&mut h, signal, 0, 2);
+        assert_eq!(pressure(&h), [condition]);
+        let writes = h.node_writes();
+        measure(&mut h, signal, 500 * MIB, 299);
+        assert_eq!((pressure(&h), h.node_writes()), (vec![condition], writes));
+        measure(&mut h, signal, 500 * MIB, 1);
+        assert_eq!(pressure(&h), [""; 0]);
+    }
+}
+
+#[test]
+fn a_shortage_of_a_moment_changes_nothing() {
+    let mut h = Harness::new();
+    run(&mut h, "web", 500, None, json!({}));
+    for available in [0, 100 * MIB, 0, 100 * MIB] {
+        measure(&mut h, Signal::Memory, available, 1);
+    }
+    assert_eq!((pressure(&h), h.running()), (vec![], 1));
+}
+
+#[test]
+fn pods_above_their_request_go_first_by_priority_and_then_by_excess_and_critical_ones_never() {
+    let mut h = Harness::new();
+    run(&mut h, "a-within", 400, Some("500Mi"), json!({}));
+    run(&mut h, "b-important", 300, None, json!({"priority": 10}));
+    run(&mut h, "c-little-above", 210, Some("200Mi"), json!({}));
+    run(&mut h, "d-far-above", 50, None, json!({}));
+    run(&mut h, "e-critical", 900, None, json!({"priority": 2_000_000_000}));
+    assert_eq!(evicted_by(&mut h, Signal::Memory), ["d-far-above", "c-little-above", "b-important", "a-within"]);
+}
+
+#[test]
+fn an_eviction_that_ends_the_shortage_is_the_only_one_and_its_pod_says_why() {
+    let mut h = Harness::new();
+    run(&mut h, "hog", 600, Some("64Mi"), json!({}));
+    run(&mut h, "web", 30, None, json!({}));
+    measure(&mut h, Signal::Memory, 99 * MIB, 3);
+    measure(&mut h, Signal::Memory, 699 * MIB, 60);
+    let status = h.status("hog");
+    assert_eq!([&status["phase"], &status["reason"], &h.status("web")["phase"]], ["Failed", "Evicted", "Running"]);
+    assert_eq!(
+        status["message"],
+        "The node was low on resource: memory. Threshold quantity: 102400Ki, available: 101376Ki. \
+         The pod was using 614400Ki, request is 65536Ki. "
+    );
+    assert_eq!(h.condition("hog", "DisruptionTarget"), "True");
+}
+
+#[test]
+fn a_long_grace_period_does_not_shield_a_deleted_pod() {
+    let mut h = Harness::new();
+    let stop = json!({"preStop": {"sleep": {"seconds": 3_600}}});
+    run(&mut h, "hog", 600, None, json!({"containers": [{"name": "c", "image": "img", "lifecycle": stop}]}));
+    run(&mut h, "web", 30, None, json!({}));
+    h.advance(secs(2));
+    h.delete("hog", 3_600);
+    measure(&mut h, Signal::Memory, 0, 2);
+    h.advance(secs(5));
+    assert_eq!((h.has("hog"), h.status("web")["phase"].as_str()), (false, Some("Running")));
+}
+
+#[test]
+fn a_short_disk_loses_its_unused_images_before_any_pod() {
+    let mut h = Harness::new();
+    run(&mut h, "web", 30, None, json!({}));
+    let in_use = h.status("web")["containerStatuses"][0]["imageID"].as_str().unwrap().to_owned();
+    h.images = [&in_use, "unused"].map(|id| StoredImage { id: id.into(), size: 1 }).into();
+    measure(&mut h, Signal::NodeDisk, 0, 1);
+    assert_eq!(h.images, [StoredImage { id: in_use, size: 1 }]);
+    measure(&mut h, Signal::NodeDisk, 100 * MIB, 5);
+    assert_eq!(h.running(), 1);
+}
+
+#[test]
+fn a_node_that_starts_on_a_short_disk_keeps_its_images_until_it_knows_its_pods() {
+    let mut h = Harness::unsynced();
+    h.images = vec![StoredImage { id: "needed".into(), size: 1 }];
+    measure(&mut h, Signal::NodeDisk, 0, 2);
+    assert_eq!(h.images.len(), 1);
+}
+
+#[test]
+fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_claim() {
+    let mut h = Harness::new();
+    run(&mut h, "claims", 0, None, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "v"}}]}));
+    run(&mut h, "little", 2, None, json!({}));
+    run(&mut h, "much", 500, None, json!({}));
+    run(&mut h, "nothing", 0, None, json!({}));
+    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["much", "little", "claims"]);
+}
+
+#[test]
+fn a_lack_of_process_ids_evicts_the_pods_with_the_most_processes_and_no_guest() {
+    let mut h = Harness::new();
+    for (name, processes) in [("few", 1), ("guest", 0), ("many", 9)] {
+        run(&mut h, name, processes, None, json!({}));
+    }
+    assert_eq!(evicted_by(&mut h, Signal::Pids), ["many", "few"]);
+}
+
+#[test]
+fn memory_pressure_refuses_only_best_effort_pods_and_disk_pressure_all_but_critical_ones() {
+    let tolerations = json!([{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]);
+    for (signal, admitted) in
+        [(Signal::Memory, &["critical", "requests", "tolerates"][..]), (Signal::NodeDisk, &["critical"])]
+    {
+        let mut h = Harness::new();
+        measure(&mut h, signal, 0, 2);
+        run(&mut h, "plain", 0, None, json!({}));
+        run(&mut h, "requests", 0, Some("1Mi"), json!({}));
+        run(&mut h, "tolerates", 0, None, json!({"tolerations": tolerations}));
+        run(&mut h, "critical", 0, None, json!({"priority": 2_000_001_000}));
+        let running: Vec<_> = h.used.keys().copied().filter(|name| h.status(name)["phase"] == "Running").collect();
+        assert_eq!(running, admitted);
+        let message = format!("Pod was rejected: The node had condition: [{}]. ", signal.condition());
+        assert_eq!([&h.status("plain")["reason"], &h.status("plain")["message"]], ["Evicted", &message]);
+    }
+}
+
+#[test]
+fn reserved_memory_is_not_allocatable() {
+    let mut config = NodeConfig::new("node-1");
+    config.reserved.insert("memory", 256 * MIB);
+    let mut h = Harness::with(config);
+    h.synced();
+    run(&mut h, "large", 0, Some("769Mi"), json!({}));
+    let status = h.node_status();
+    assert_eq!([&status["capacity"]["memory"], &status["allocatable"]["memory"]], ["1048576Ki", "786432Ki"]);
+    assert_eq!(h.status("large")["reason"], "OutOfmemory");
+}

@@ -1,0 +1,180 @@
+//! The signals of a machine that runs short, their measurements, and the thresholds below which a node is under pressure.
+//!
+//! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>. The default thresholds are the kubelet's
+//! shares, each with an absolute cap: a tenth of a large disk is far more than a node needs.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use coracle_api::Quantity;
+
+/// The default of `memory.available` on a machine of 1,000 MiB or more.
+const MEMORY_BYTES_MAX: u64 = 100 << 20;
+/// The cap of the defaults of `nodefs.available` and `imagefs.available`.
+const DISK_BYTES_MAX: u64 = 2 << 30;
+/// The cap of the default of `nodefs.inodesFree`.
+const INODES_MAX: u64 = 100_000;
+/// The cap of the default of `pid.available`, for which the kubelet has none.
+const PIDS_MAX: u64 = 1_000;
+
+/// An eviction signal. The order is the order in which the node relieves shortages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Signal {
+    /// `memory.available`: the bytes that pods can still get.
+    Memory,
+    /// `nodefs.available`: the free bytes of the file system with the node's state and the pods' volumes.
+    NodeDisk,
+    /// `imagefs.available`: the free bytes of the file system with Docker Engine's images and containers.
+    ImageDisk,
+    /// `nodefs.inodesFree`: the files that the node's file system can still take.
+    Inodes,
+    /// `pid.available`: the processes and threads that can still start.
+    Pids,
+}
+
+impl Signal {
+    const ALL: [Self; 5] = [Self::Memory, Self::NodeDisk, Self::ImageDisk, Self::Inodes, Self::Pids];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory.available",
+            Self::NodeDisk => "nodefs.available",
+            Self::ImageDisk => "imagefs.available",
+            Self::Inodes => "nodefs.inodesFree",
+            Self::Pids => "pid.available",
+        }
+    }
+
+    /// The resource, as Events and statuses name it.
+    pub(crate) fn resource(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::NodeDisk | Self::ImageDisk => "ephemeral-storage",
+            Self::Inodes => "inodes",
+            Self::Pids => "pids",
+        }
+    }
+
+    /// The type of the Node's condition.
+    pub(crate) fn condition(self) -> &'static str {
+        match self {
+            Self::Memory => "MemoryPressure",
+            Self::NodeDisk | Self::ImageDisk | Self::Inodes => "DiskPressure",
+            Self::Pids => "PIDPressure",
+        }
+    }
+
+    /// The default threshold for this capacity.
+    pub(crate) fn default_threshold(self, capacity: u64) -> u64 {
+        let (percent, cap) = match self {
+            Self::Memory => (10, MEMORY_BYTES_MAX),
+            Self::NodeDisk => (10, DISK_BYTES_MAX),
+            Self::ImageDisk => (15, DISK_BYTES_MAX),
+            Self::Inodes => (5, INODES_MAX),
+            Self::Pids => (5, PIDS_MAX),
+        };
+        Threshold::BasisPoints(percent * 100).of(capacity).min(cap)
+    }
+}
+
+/// The measurement of one signal, in its unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Supply {
+    /// The whole amount.
+    pub capacity: u64,
+    /// The amount that is left.
+    pub available: u64,
+}
+
+/// One measurement of a machine. It lacks the signals that the system does not report.
+pub type Supplies = BTreeMap<Signal, Supply>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Threshold {
+    Amount(u64),
+    /// Hundredths of a percent of the capacity.
+    BasisPoints(u64),
+}
+
+impl Threshold {
+    fn parse(text: &str) -> Option<Self> {
+        let number = |text: &str| text.parse::<Quantity>().ok().filter(|number| number.millis() >= 0);
+        match text.strip_suffix('%') {
+            Some(percent) => {
+                let points = u64::try_from(number(percent)?.millis() / 10).ok()?;
+                (points < 10_000).then_some(Self::BasisPoints(points))
+            }
+            None => u64::try_from(number(text)?.units()).ok().map(Self::Amount),
+        }
+    }
+
+    fn of(self, capacity: u64) -> u64 {
+        match self {
+            Self::Amount(amount) => amount,
+            Self::BasisPoints(points) => (u128::from(capacity) * u128::from(points) / 10_000) as u64,
+        }
+    }
+}
+
+/// The hard eviction thresholds of a node, parsed from the syntax of the kubelet's `--eviction-hard`.
+///
+/// An example is `memory.available<200Mi,nodefs.available<5%`. A signal that the text does not name keeps its default, and 0 turns it off.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EvictionThresholds(BTreeMap<Signal, Threshold>);
+
+impl EvictionThresholds {
+    /// The available amount below which a signal of this capacity means pressure.
+    pub fn of(&self, signal: Signal, capacity: u64) -> u64 {
+        self.0.get(&signal).map_or_else(|| signal.default_threshold(capacity), |threshold| threshold.of(capacity))
+    }
+}
+
+impl FromStr for EvictionThresholds {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = |part: &str| {
+            let (name, amount) =
+                part.split_once('<').ok_or_else(|| format!("{part:?} is not of the form nodefs.available<5%"))?;
+            let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name.trim()).ok_or_else(|| {
+                format!("{name:?} is no eviction signal: use {}", Signal::ALL.map(Signal::name).join(", "))
+            })?;
+            let threshold = Threshold::parse(amount.trim())
+                .ok_or_else(|| format!("{amount:?} is neither a quantity such as 500Mi nor a percentage below 100%"))?;
+            Ok((signal, threshold))
+        };
+        text.split(',').map(parse).collect::<Result<_, String>>().map(Self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_default_is_the_kubelets_share_of_a_small_machine_and_capped_on_a_large_one() {
+        let of = |signal, capacity| EvictionThresholds::default().of(signal, capacity);
+        assert_eq!([of(Signal::NodeDisk, 200 << 20), of(Signal::NodeDisk, 1 << 40)], [20 << 20, 2 << 30]);
+        assert_eq!([of(Signal::Memory, 500 << 20), of(Signal::Memory, 64 << 30)], [50 << 20, 100 << 20]);
+    }
+
+    #[test]
+    fn a_given_threshold_has_no_cap_and_leaves_the_other_defaults() {
+        let given: EvictionThresholds = "nodefs.available<12.5%, memory.available<1Gi,pid.available<0".parse().unwrap();
+        let of = |signal| given.of(signal, 1 << 40);
+        assert_eq!(Signal::ALL.map(of), [1 << 30, 1 << 37, 2 << 30, 100_000, 0]);
+    }
+
+    #[test]
+    fn a_wrong_threshold_is_refused_with_the_part_at_fault() {
+        for (text, part) in [
+            ("memory.available=1Gi", "not of the form"),
+            ("memory<1Gi", "\"memory\" is no eviction signal"),
+            ("memory.available<-1", "\"-1\" is neither"),
+            ("nodefs.available<100%", "\"100%\" is neither"),
+            ("nodefs.available<much", "\"much\" is neither"),
+        ] {
+            assert!(text.parse::<EvictionThresholds>().unwrap_err().contains(part), "{text}");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The memory limiter of an instance. It lets a growing guest wait while a killed guest gives its memory back.
+
+use std::time::Duration;
+
+use coracle_guest_contract::{InstanceMemory, MemoryExceeded};
+use wasmtime::{ResourceLimiter as _, ResourceLimiterAsync};
+
+/// The longest wait. A killed guest ends within a time slice, unless a file call blocks it.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The interval between tries.
+const RETRY: Duration = Duration::from_millis(5);
+
+/// An instance's memory as wasmtime's limiter of its store.
+#[derive(Debug)]
+pub(crate) struct Limiter(pub(crate) InstanceMemory);
+
+async fn patiently(mut grow: impl FnMut() -> wasmtime::Result<bool>) -> wasmtime::Result<bool> {
+    let mut waited = Duration::ZERO;
+    loop {
+        let grown = grow();
+        let cause = grown.as_ref().err().and_then(wasmtime::Error::downcast_ref::<MemoryExceeded>);
+        if !matches!(cause, Some(MemoryExceeded::Reclaiming { .. })) || waited >= WAIT_MAX {
+            return grown;
+        }
+        tokio::time::sleep(RETRY).await;
+        waited += RETRY;
+    }
+}
+
+#[wasmtime_wasi::async_trait]
+impl ResourceLimiterAsync for Limiter {
+    async fn memory_growing(&mut self, current: usize, desired: usize, most: Option<usize>) -> wasmtime::Result<bool> {
+        patiently(|| self.0.memory_growing(current, desired, most)).await
+    }
+
+    fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
+        self.0.memory_grow_failed(error)
+    }
+
+    async fn table_growing(&mut self, current: usize, desired: usize, most: Option<usize>) -> wasmtime::Result<bool> {
+        patiently(|| self.0.table_growing(current, desired, most)).await
+    }
+
+    fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
+        self.0.table_grow_failed(error)
+    }
+
+    fn memories(&self) -> usize {
+        self.0.memories()
+    }
+}

@@ -1,0 +1,117 @@
+//! A machine that runs short: pods end, the Node says why, and the member lives.
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Guest, MemoryCgroup, Options, eventually, program};
+use crate::tests;
+
+tests! {
+    a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory: [Kubectl, Cgroups],
+    a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so: [Kubectl],
+    a_changed_file_that_is_run_again_leaves_only_the_last_revisions: [],
+}
+
+const NODE: &str = "/api/v1/nodes/small";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const AN_HOUR: u64 = 3_600_000;
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn pod(name: &str, image: &str, resources: &Value) -> String {
+    let mounts = json!([{"name": "v", "mountPath": "/v"}]);
+    let container = json!({"name": "c", "image": image, "resources": resources, "volumeMounts": mounts});
+    let spec = json!({"containers": [container], "volumes": [{"name": "v", "emptyDir": {}}]});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string()
+}
+
+/// A workload whose name is that of its image.
+fn workload(kind: &str, name: &str) -> String {
+    let (labels, spec) = (json!({"app": name}), json!({"containers": [{"name": "c", "image": name}]}));
+    let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}});
+    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
+}
+
+fn until_running(cluster: &Cluster, name: &str) {
+    cluster.wait("the pod runs", &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == "Running");
+}
+
+fn until_tainted(cluster: &Cluster, pressure: &str) {
+    let key = format!("node.kubernetes.io/{pressure}");
+    cluster.wait("the node is tainted", NODE, |node| items(&node["spec"]["taints"]).any(|taint| taint["key"] == *key));
+}
+
+fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
+    let cgroup = MemoryCgroup::new(1 << 30).expect("the test's requirements are met");
+    let mut cluster = Cluster::elsewhere();
+    let listen = format!("{}:0", cluster.ip());
+    cluster.run_program(cgroup.around(&program(cluster.directory())), &["up", "--name", "small", "--listen", &listen]);
+    cluster.import("honest", &Guest::new().grow_and_touch(30).sleep(AN_HOUR).wat());
+    cluster.import("hog", &Guest::new().grow_and_touch(16).for_ever().wat());
+    cluster.apply(&pod("modest", "honest", &json!({"requests": {"memory": "40Mi"}})));
+    until_running(&cluster, "modest");
+
+    cluster.apply(&workload("DaemonSet", "hog"));
+    // On a busy machine the node may evict the guest before it reaches the limit.
+    cluster.wait("the guest without a limit ends", "/api/v1/events", |events| {
+        items(&events["items"]).any(|event| event["reason"] == "BackOff" || event["reason"] == "Evicted")
+    });
+    let status = &cluster.get(NODE)["status"];
+    assert_eq!([&status["capacity"]["memory"], &status["allocatable"]["memory"]], ["1Gi", "668Mi"]);
+
+    cluster.apply(&workload("Deployment", "honest"));
+    cluster.kubectl("scale deployment honest --replicas 40");
+    until_tainted(&cluster, "memory-pressure");
+    cluster
+        .wait("a pod is evicted", PODS, |pods| items(&pods["items"]).any(|pod| pod["status"]["reason"] == "Evicted"));
+    let status = &cluster.get(&format!("{PODS}/modest"))["status"];
+    assert_eq!((&status["phase"], &status["containerStatuses"][0]["restartCount"]), (&json!("Running"), &json!(0)));
+    assert_eq!(cluster.has_ended(), None);
+}
+
+fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so() {
+    let mut cluster = Cluster::with(&Options { arguments: &["--name", "small"], ..Options::default() });
+    cluster.import("idle", &Guest::new().sleep(AN_HOUR).wat());
+    cluster.import("unused", &Guest::new().print("unused").sleep(AN_HOUR).wat());
+    let writes = (0..300).fold(Guest::new(), |guest, number| guest.write(&number.to_string(), "a block"));
+    cluster.import("writer", &writes.sleep(AN_HOUR).wat());
+    for name in ["idle", "unused", "writer"] {
+        cluster.apply(&pod(name, name, &json!({})));
+        until_running(&cluster, name);
+    }
+    cluster.kubectl("delete pod unused");
+    cluster.signal("INT");
+
+    cluster.start(&["--eviction-hard", "nodefs.available<1Ei,pid.available<1E"]);
+    until_tainted(&cluster, "disk-pressure");
+    until_tainted(&cluster, "pid-pressure");
+    let writer = cluster.wait("it is evicted", &format!("{PODS}/writer"), |pod| pod["status"]["reason"] == "Evicted");
+    assert!(writer["status"]["message"].to_string().contains("low on resource: ephemeral-storage"), "{writer}");
+    assert!(cluster.coracle(&["image", "inspect", "unused"]).ok().contains("Compiled:        not yet"));
+    assert!(!cluster.coracle(&["image", "inspect", "idle"]).ok().contains("not yet"));
+    until_running(&cluster, "idle");
+
+    let cause = "Node small reports DiskPressure: kubelet has disk pressure; and PIDPressure";
+    assert!(cluster.coracle(&["status"]).ok().contains(cause));
+    cluster.apply(&pod("new", "idle", &json!({})));
+    eventually("the pending pod's cause is the node's pressure", || {
+        let why = cluster.coracle(&["why", "pod/new"]).ok();
+        if why.starts_with(cause) && why.contains("Free space") { Ok(()) } else { Err(why) }
+    });
+}
+
+fn a_changed_file_that_is_run_again_leaves_only_the_last_revisions() {
+    let cluster = Cluster::up();
+    let run = |version: u32| {
+        cluster.write("job.wat", &Guest::new().print(&version.to_string()).sleep(AN_HOUR).wat());
+        cluster.coracle(&["run", "job.wat", "--no-service"]).ok();
+    };
+    (1..=5).for_each(run);
+    cluster.wait("the controller has removed old revisions", "/apis/apps/v1/replicasets", |sets| {
+        items(&sets["items"]).count() <= 3
+    });
+    run(5);
+    let files = |folder: &str| std::fs::read_dir(cluster.data_dir().join("wasm").join(folder)).unwrap().count();
+    assert_eq!((files("images/blobs"), files("compiled")), (3, 3));
+}
