@@ -48,14 +48,15 @@ fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
     let listen = format!("{}:0", cluster.ip());
     cluster.run_program(cgroup.around(&program(cluster.directory())), &["up", "--name", "small", "--listen", &listen]);
     cluster.import("honest", &Guest::new().grow_and_touch(30).sleep(AN_HOUR).wat());
-    cluster.import("hog", &Guest::new().grow_and_touch(16).for_ever().wat());
+    cluster.import("hog", &Guest::new().grow_and_touch(1_200).sleep(AN_HOUR).wat());
     cluster.apply(&pod("modest", "honest", &json!({"requests": {"memory": "40Mi"}})));
     until_running(&cluster, "modest");
 
     cluster.apply(&workload("DaemonSet", "hog"));
-    // On a busy machine the node may evict the guest before it reaches the limit.
-    cluster.wait("the guest without a limit ends", "/api/v1/events", |events| {
-        items(&events["items"]).any(|event| event["reason"] == "BackOff" || event["reason"] == "Evicted")
+    cluster.wait("the guest without a limit ends", PODS, |pods| {
+        let mut ends =
+            items(&pods["items"]).map(|pod| &pod["status"]["containerStatuses"][0]["lastState"]["terminated"]);
+        ends.any(|end| end["reason"] == "OOMKilled")
     });
     let status = &cluster.get(NODE)["status"];
     assert_eq!([&status["capacity"]["memory"], &status["allocatable"]["memory"]], ["1Gi", "668Mi"]);
