@@ -10,6 +10,7 @@ const MIB: u64 = 1 << 20;
 
 /// Measures a signal once a second. Its capacity is 1,000 Mi.
 fn measure(h: &mut Harness, signal: Signal, available: u64, seconds: u64) {
+    h.settle();
     for _ in 0..seconds {
         h.step(Input::Measured([(signal, Supply { capacity: 1_000 * MIB, available })].into()));
         h.advance(secs(1));
