@@ -154,3 +154,18 @@ fn a_node_runs_and_restarts_its_pods_without_an_api_server() {
     "#]],
     );
 }
+
+#[test]
+fn a_pod_that_must_not_restart_runs_at_most_once_whenever_its_node_dies() {
+    let mut runs = Vec::new();
+    for events in 0..60 {
+        let mut c = TestCluster::members(1).nodes(1).seed(1).build();
+        c.apply("pod/once image=v1 spec.restartPolicy=Never");
+        c.advance_events(events);
+        c.kill_node("node-1");
+        c.restart_node("node-1");
+        c.advance(secs(10));
+        runs.push(c.show("pod/once timeline").matches("started").count());
+    }
+    assert_eq!(runs.iter().max(), Some(&1), "{runs:?}");
+}

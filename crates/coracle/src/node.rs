@@ -120,6 +120,8 @@ pub(crate) enum News {
     Measured(String, coracle_node::Supplies),
     /// A request of a node was answered.
     Answer(String, RequestId, Response),
+    /// A node's checkpoint is durable, or could not be written.
+    CheckpointSaved(String, Result<(), String>),
     /// A node's Event was to be counted up and is not there any more.
     EventGone(String),
 }
@@ -320,6 +322,7 @@ impl NodeLoop {
                 self.requests = self.requests.saturating_sub(1);
                 self.step(&node, Input::Answer(id, response));
             }
+            News::CheckpointSaved(node, result) => self.step(&node, Input::CheckpointSaved(result)),
             News::EventGone(event) => self.recorder.forget(&event),
         }
     }
@@ -581,7 +584,7 @@ impl NodeLoop {
                     Carrier::Real(runtime) => runtime.command(command),
                     Carrier::Fake(fake) => fake.command(&command, now),
                 },
-                Output::Checkpoint(checkpoint) => keep(seat.keeper.as_ref(), checkpoint),
+                Output::Checkpoint(checkpoint) => save(seat.keeper.clone(), &self.sender, node, checkpoint),
                 Output::Event(record) => {
                     let record = event_record(record);
                     if self.event_budget.allows(record.event_type, now.mono)
@@ -675,10 +678,13 @@ fn fake_config(node: &Object) -> Option<NodeConfig> {
     Some(config)
 }
 
-fn keep(keeper: Option<&Keeper>, checkpoint: Checkpoint) {
-    if let Some(keeper) = keeper {
-        keeper.keep(checkpoint);
-    }
+/// Writes a node's checkpoint, if the node has a disk; the answer comes back as news.
+fn save(keeper: Option<Keeper>, news: &mpsc::UnboundedSender<News>, node: &str, checkpoint: Checkpoint) {
+    let (news, node) = (news.clone(), node.to_owned());
+    tokio::spawn(async move {
+        let result = if let Some(keeper) = keeper { keeper.save(checkpoint).await } else { Ok(()) };
+        let _ = news.send(News::CheckpointSaved(node, result));
+    });
 }
 
 /// Takes a node's request through the API server; the answer comes back as news.

@@ -17,7 +17,7 @@ use crate::context::{Context, Purpose, Shared};
 use crate::image_gc::{ImageCollector, Listing};
 use crate::node_status::{self, NodeReport};
 use crate::objects::Objects;
-use crate::runtime::{RuntimeCommand, RuntimeEvent, Usage};
+use crate::runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons};
 
 use eviction::Eviction;
@@ -26,7 +26,8 @@ use pods::Pods;
 /// The default interval of a node's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The shortest time between checkpoints. A crash loses at most this much, and the API server has the lost state.
+/// The shortest time between checkpoints, unless a start waits for one. A crash loses at most this much, and the API server has
+/// the lost state.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// And for each pod that the last one had, since all of them are written each time: a full node would do little else.
 const CHECKPOINT_INTERVAL_A_POD: Duration = Duration::from_millis(1);
@@ -46,6 +47,8 @@ pub struct NodeAgent {
     /// When the next checkpoint may be given; `None`: nothing has happened since the last.
     checkpoint_due: Option<Instant>,
     last_checkpoint: Option<(Instant, Checkpoint)>,
+    /// The instances whose start waits for the checkpoint that the driver is writing; `None`: it writes none.
+    saving: Option<Vec<ContainerId>>,
 }
 
 impl NodeAgent {
@@ -70,6 +73,7 @@ impl NodeAgent {
             pulls: BTreeMap::new(),
             probes: BTreeMap::new(),
             requests: BTreeMap::new(),
+            unsaved: Vec::new(),
             next_pull: first_id,
             next_probe: first_id,
             next_request: first_id,
@@ -86,6 +90,7 @@ impl NodeAgent {
             heartbeat_interval: HEARTBEAT_INTERVAL,
             checkpoint_due: None,
             last_checkpoint: None,
+            saving: None,
         }
     }
 
@@ -122,7 +127,7 @@ impl NodeAgent {
     /// and form one patch.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let heartbeat = self.begun.then_some(self.next_heartbeat);
-        let checkpoint = self.checkpoint_due.filter(|_| self.pods.has_begun());
+        let checkpoint = self.checkpoint_due.filter(|_| self.may_checkpoint());
         let images = self.begun.then(|| self.images.next_wakeup());
         [self.pods.next_wakeup(), self.node.next_wakeup(), checkpoint, heartbeat, images].into_iter().flatten().min()
     }
@@ -175,9 +180,14 @@ impl NodeAgent {
                 if let RuntimeEvent::StorageMeasured { pod, used } = &event {
                     self.eviction.storage_measured(pod, used);
                 }
+                let waiting = context.shared.unsaved.len();
                 self.pods.runtime(event, &mut context);
                 self.something_happened(now);
+                if self.shared.unsaved.len() > waiting {
+                    self.checkpoint_due = Some(now.mono);
+                }
             }
+            Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
             Input::Answer(id, response) => self.answer(now, id, &response, out),
             Input::Tick => {}
         }
@@ -246,17 +256,36 @@ impl NodeAgent {
         self.checkpoint_due.get_or_insert(earliest.max(now.mono));
     }
 
+    fn may_checkpoint(&self) -> bool {
+        self.pods.has_begun() && self.saving.is_none()
+    }
+
     fn checkpoint(&mut self, now: Now, out: &mut Vec<Output>) {
-        if !self.pods.has_begun() || self.checkpoint_due.is_none_or(|due| due > now.mono) {
+        // Starts gather until the tick, so that they share one write.
+        let gathers = !self.shared.quiet && !self.shared.unsaved.is_empty();
+        if gathers || !self.may_checkpoint() || self.checkpoint_due.is_none_or(|due| due > now.mono) {
             return;
         }
         self.checkpoint_due = None;
         let checkpoint = self.pods.checkpoint(now, &self.shared.objects);
         let changed = self.last_checkpoint.as_ref().is_none_or(|(_, last)| *last != checkpoint);
-        if changed {
+        if changed || !self.shared.unsaved.is_empty() {
+            self.saving = Some(std::mem::take(&mut self.shared.unsaved));
             out.push(Output::Checkpoint(checkpoint.clone()));
         }
         self.last_checkpoint = Some((now.mono, checkpoint));
+    }
+
+    /// Starts the instances that the checkpoint records. After a failure they wait for the next attempt.
+    fn checkpoint_saved(&mut self, now: Now, result: &Result<(), String>, out: &mut Vec<Output>) {
+        let mut context = Context { now, shared: &mut self.shared, out };
+        for id in self.saving.take().into_iter().flatten() {
+            self.pods.checkpoint_saved(&id, result, &mut context);
+        }
+        if result.is_err() {
+            self.last_checkpoint = None;
+            self.checkpoint_due = Some(now.mono + CHECKPOINT_INTERVAL);
+        }
     }
 }
 

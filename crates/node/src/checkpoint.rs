@@ -76,6 +76,9 @@ impl ContainerCheckpoint {
     pub(crate) fn newer(self, other: Self) -> Self {
         match self.instance.cmp(&other.instance) {
             Ordering::Less => other,
+            Ordering::Equal if self.terminated.is_none() && other.terminated.is_some() => {
+                Self { running_since: None, terminated: other.terminated, ..self }
+            }
             Ordering::Equal => {
                 Self { started: self.started || other.started, ready: self.ready || other.ready, ..self }
             }

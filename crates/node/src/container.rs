@@ -59,6 +59,8 @@ pub(crate) enum Step {
     ConfigError,
     /// The agent has asked the runtime to create this instance.
     Creating { instance: u32 },
+    /// Its latest instance exists, and starts once a durable checkpoint records it.
+    Created,
     /// It could not be created.
     CreateBackOff { until: Instant },
     /// The agent has asked the runtime to start it.
@@ -433,8 +435,12 @@ impl Container {
                 }
                 self.create_backoff.reset();
                 self.event(pod, context, EventType::Normal, reasons::CREATED, "Container created".into());
-                self.step = Step::Starting;
-                context.command(RuntimeCommand::StartContainer(id.clone()));
+                if context.shared.config.checkpoints && self.has_recorded_start() {
+                    self.step = Step::Created;
+                    context.shared.unsaved.push(id.clone());
+                } else {
+                    self.start(id, context);
+                }
             }
             Err(ContainerError::Create(message)) => {
                 self.resizing = None;
@@ -448,6 +454,38 @@ impl Container {
                 self.start_failed(pod, message, context);
             }
         }
+    }
+
+    /// Whether it has an instance that a checkpoint must record before its start. After a crash the agent would otherwise run it a
+    /// second time. A container with the policy `Always` runs again in any case, so its start does not wait for the disk.
+    pub(crate) fn has_recorded_start(&self) -> bool {
+        self.instance.is_some() && self.restart_rules.policy() != RestartPolicy::Always
+    }
+
+    /// Starts the instance that the checkpoint records, or reports why it waits on.
+    pub(crate) fn checkpoint_saved(
+        &mut self,
+        pod: &PodView,
+        id: &ContainerId,
+        result: &Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
+        if self.step != Step::Created || self.instance != Some(id.instance) {
+            return;
+        }
+        let Err(why) = result else { return self.start(id, context) };
+        context.shared.unsaved.push(id.clone());
+        let message = format!("the node cannot record the container's start on its disk, and tries again: {why}");
+        let waiting = Some((reasons::CREATE_CONTAINER_ERROR, message));
+        if self.waiting != waiting {
+            self.waiting = waiting;
+            self.fail_event(pod, context);
+        }
+    }
+
+    fn start(&mut self, id: &ContainerId, context: &mut Context<'_>) {
+        self.step = Step::Starting;
+        context.command(RuntimeCommand::StartContainer(id.clone()));
     }
 
     /// The runtime compiles the image before it creates the instance.

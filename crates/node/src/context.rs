@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     pub(crate) probes: BTreeMap<ProbeId, Uid>,
     /// Requests without an answer: at most one a pod and one a token of it, and two for the node.
     pub(crate) requests: BTreeMap<RequestId, Purpose>,
+    /// The instances whose start waits for the next checkpoint: at most one a container.
+    pub(crate) unsaved: Vec<ContainerId>,
     pub(crate) next_pull: u64,
     pub(crate) next_probe: u64,
     pub(crate) next_request: u64,

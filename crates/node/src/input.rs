@@ -35,6 +35,9 @@ pub enum Input {
     Runtime(RuntimeEvent),
     /// The answer to [`crate::Output::Request`]. Every request must be answered, with a failure where no server is reachable.
     Answer(RequestId, Response),
+    /// The answer to [`crate::Output::Checkpoint`]: the checkpoint survives a power cut, or the write failed with this message.
+    /// Every checkpoint must be answered once, and only to the agent that gave it.
+    CheckpointSaved(Result<(), String>),
     /// Sets the heartbeat interval. The default is ten seconds.
     HeartbeatEvery(Duration),
     /// The node is reached at another address.

@@ -50,6 +50,7 @@ pub enum Output {
     /// A command for the runtime.
     Runtime(RuntimeCommand),
     /// A checkpoint that replaces the previous one. It holds Secrets, so the driver must seal it.
+    /// The agent gives no other checkpoint before [`crate::Input::CheckpointSaved`].
     Checkpoint(Checkpoint),
     /// An Event to record.
     Event(EventRecord),

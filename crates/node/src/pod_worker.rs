@@ -259,7 +259,9 @@ impl PodWorker {
 
     /// The pod's checkpoint; `None` once the pod is over.
     pub(crate) fn checkpoint(&self, now: coracle_base::Now) -> Option<PodCheckpoint> {
-        if self.step == Step::Ended || self.gone {
+        // Until the API server has the final phase, only the checkpoint keeps the next agent from running the pod again.
+        let must_stay = || self.containers.iter().any(Container::has_recorded_start) && !self.pod.is_terminal();
+        if self.gone || (self.step == Step::Ended && !must_stay()) {
             return None;
         }
         Some(PodCheckpoint {
@@ -580,6 +582,19 @@ impl PodWorker {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
             container.created(&pod, id, result, context);
+        }
+    }
+
+    /// The driver answered the checkpoint that an instance's start waits for.
+    pub(crate) fn checkpoint_saved(
+        &mut self,
+        id: &ContainerId,
+        result: &Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
+        let pod = Arc::clone(&self.pod);
+        if let Some(container) = self.container(&id.container) {
+            container.checkpoint_saved(&pod, id, result, context);
         }
     }
 

@@ -141,6 +141,11 @@ impl RestartRules {
             || self.policy.restarts(exit_code)
             || unhealthy && self.policy != RestartPolicy::Never
     }
+
+    /// The policy for an exit that matches no rule.
+    pub(crate) fn policy(&self) -> RestartPolicy {
+        self.policy
+    }
 }
 
 /// A duration as Go prints it: `10s`, `1m20s`, `5m0s`, `1.5s`, `250ms`.

@@ -92,7 +92,7 @@ pub(crate) enum Event {
     /// An event of a node's runtime; `later`: it is a timer, not work in flight.
     Runtime { node: String, power: u64, event: RuntimeEvent, later: bool },
     /// A node's checkpoint is durable.
-    Checkpoint { node: String, power: u64, bytes: Vec<u8> },
+    Checkpoint { node: String, agent: u64, power: u64, bytes: Vec<u8> },
     /// A member passes the latest changes to its nodes.
     Look { member: usize },
 }
@@ -444,7 +444,7 @@ impl World {
             Event::Answer { node, agent, id, response } => self.answer_node(&node, agent, id, response),
             Event::Recorded { node, agent, success } => self.event_written(&node, agent, success),
             Event::Runtime { node, power, event, .. } => self.runtime_event(&node, power, event),
-            Event::Checkpoint { node, power, bytes } => self.keep_checkpoint(&node, power, bytes),
+            Event::Checkpoint { node, agent, power, bytes } => self.keep_checkpoint(&node, agent, power, bytes),
             Event::Look { member } => self.look(member),
         }
     }

@@ -362,6 +362,16 @@ impl Pods {
         }
     }
 
+    /// The driver answered the checkpoint that an instance's start waits for.
+    pub(super) fn checkpoint_saved(
+        &mut self,
+        id: &ContainerId,
+        result: &Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
+        self.with(&id.pod, |worker| worker.checkpoint_saved(id, result, context));
+    }
+
     /// Gives an input to the worker of a pod, if it has one.
     pub(super) fn with(&mut self, uid: &Uid, tell: impl FnOnce(&mut PodWorker)) {
         if let Some(worker) = self.workers.get_mut(uid) {

@@ -345,7 +345,7 @@ impl Container {
             (self.ready, self.ready_at, self.post_start) = (false, None, None);
             return false;
         }
-        if matches!(self.step, Step::Creating { .. }) {
+        if matches!(self.step, Step::Creating { .. } | Step::Created) {
             return false;
         }
         if self.role != Role::Ephemeral {
@@ -400,7 +400,7 @@ impl Container {
                 self.step = Step::Idle;
             }
             Step::Pulled => self.step = Step::Idle,
-            Step::Idle | Step::ConfigError | Step::Creating { .. } | Step::Ended => {}
+            Step::Idle | Step::ConfigError | Step::Creating { .. } | Step::Created | Step::Ended => {}
         }
     }
 }

@@ -59,7 +59,7 @@ impl Container {
         self.crash_loop.restart();
         match self.step {
             Step::BackOff { .. } | Step::CreateBackOff { .. } => self.step = Step::Idle,
-            Step::Creating { .. } | Step::Starting | Step::Running => {
+            Step::Creating { .. } | Step::Created | Step::Starting | Step::Running => {
                 let resizing = self.resize_from(old);
                 (resizing.error, resizing.retry) = (None, None);
             }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
 use crate::context::Context;
-use crate::restart::CrashLoop;
+use crate::restart::{CrashLoop, RestartPolicy};
 use crate::runtime::{ExistingContainer, RuntimeKind};
 use crate::size::Size;
 use crate::{NodeConfig, Termination};
@@ -113,9 +113,9 @@ impl Container {
         }
     }
 
-    /// Runs again from the beginning, as init containers do in a new sandbox.
+    /// Runs again from the beginning, as init containers do in a new sandbox, unless its policy is `Never`.
     pub(crate) fn run_again(&mut self) {
-        if self.role.is_init() && self.step == Step::Ended {
+        if self.role.is_init() && self.step == Step::Ended && self.restart_rules.policy() != RestartPolicy::Never {
             self.step = Step::Idle;
         }
     }

@@ -322,10 +322,12 @@ impl World {
         }
     }
 
-    pub(super) fn keep_checkpoint(&mut self, node: &str, power: u64, bytes: Vec<u8>) {
+    /// A write ends, unless the power went or another agent has started since.
+    pub(super) fn keep_checkpoint(&mut self, node: &str, agent: u64, power: u64, bytes: Vec<u8>) {
         let seat = self.seat(node);
-        if seat.power == power {
+        if (seat.starts, seat.power) == (agent, power) {
             seat.checkpoint = Some(bytes);
+            self.step_node(node, Input::CheckpointSaved(Ok(())));
         }
     }
 
@@ -347,7 +349,8 @@ impl World {
             Output::Checkpoint(checkpoint) => {
                 let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
                 let (took, power) = (latency(LATENCY, &mut self.rng), self.seat(node).power);
-                self.schedule(took, Event::Checkpoint { node: node.to_owned(), power, bytes });
+                let agent = self.seat(node).starts;
+                self.schedule(took, Event::Checkpoint { node: node.to_owned(), agent, power, bytes });
             }
             Output::Event(record) => {
                 let now = self.now;

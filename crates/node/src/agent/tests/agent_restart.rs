@@ -191,3 +191,62 @@ fn a_container_that_ends_before_its_pod_is_known_again_is_found_ended() {
     "#]]);
     assert_eq!(h.status("web")["containerStatuses"][0]["restartCount"], 1);
 }
+
+fn job(name: &str) -> serde_json::Value {
+    let mut job = pod(name);
+    job["spec"]["restartPolicy"] = json!("Never");
+    job
+}
+
+#[test]
+fn a_container_that_must_not_restart_runs_at_most_once_whenever_the_power_goes() {
+    let with_init = json!([{"name": "init", "image": "init"}]);
+    for (container, init, reports) in [("c", json!([]), true), ("c", json!([]), false), ("init", with_init, true)] {
+        for inputs in 0..40 {
+            let mut h = Harness::new();
+            h.script("img", Script::exits(Duration::ZERO, 0));
+            h.settle();
+            let mut job = job("job");
+            job["spec"]["initContainers"] = init.clone();
+            h.connected(reports);
+            h.apply(job);
+            if (0..inputs).any(|_| !h.turn()) {
+                h.advance(secs(5));
+            }
+            h.restart();
+            h.advance(secs(60));
+            assert!(h.starts_of(container) <= 1, "{container} ran twice after {inputs} inputs; reports: {reports}");
+        }
+    }
+}
+
+#[test]
+fn a_start_waits_for_a_disk_that_fails_and_the_pod_says_why() {
+    let mut h = Harness::new();
+    h.disk_refusal = Some("no space left on device");
+    for pod in [job("job"), job("deleted"), pod("web")] {
+        h.apply(pod);
+    }
+    h.advance(secs(10));
+    assert_eq!((h.running(), h.last_phase("web")), (1, "Running"));
+    h.check_state("job", "c", expect![[r#"
+        state={"waiting":{"message":"the node cannot record the container's start on its disk, and tries again: no space left on device","reason":"CreateContainerError"}} lastState={} restarts=0
+    "#]]);
+    h.delete("deleted", 30);
+    h.settle();
+    assert!(!h.has("deleted"));
+    h.disk_refusal = None;
+    h.advance(secs(1));
+    assert_eq!((h.running(), h.last_phase("job")), (2, "Running"));
+}
+
+#[test]
+fn starts_at_the_same_time_share_a_checkpoint() {
+    let mut h = Harness::new();
+    h.advance(secs(10));
+    let before = h.checkpoints;
+    (0..50).for_each(|number| h.apply(job(&format!("job-{number}"))));
+    h.settle();
+    assert_eq!(h.running(), 50);
+    assert!(h.checkpoints - before < 10, "{} checkpoints", h.checkpoints - before);
+}

@@ -54,6 +54,10 @@ pub(super) struct Harness {
     readiness: Vec<String>,
     revision: u64,
     checkpoint: Option<Checkpoint>,
+    /// The checkpoint that is not durable yet, how many were given, and why the disk takes none.
+    unsaved: Option<Checkpoint>,
+    pub(super) checkpoints: usize,
+    pub(super) disk_refusal: Option<&'static str>,
     timeline: Vec<String>,
     events: Vec<String>,
     specs: BTreeMap<String, ContainerSpec>,
@@ -133,6 +137,9 @@ impl Harness {
             readiness: Vec::new(),
             revision: 0,
             checkpoint: None,
+            unsaved: None,
+            checkpoints: 0,
+            disk_refusal: None,
             timeline: Vec::new(),
             events: Vec::new(),
             specs: BTreeMap::new(),
@@ -357,6 +364,7 @@ impl Harness {
     fn begin_agent(&mut self, checkpoint: Option<Checkpoint>) {
         self.agent = NodeAgent::new(self.config.clone(), checkpoint, Rng::seeded(self.sequence));
         self.requests.clear();
+        self.unsaved = None;
         self.note("agent restarts");
         self.step(Input::Tick);
     }
@@ -370,6 +378,7 @@ impl Harness {
         self.runtime.lose_containers();
         self.pending.clear();
         self.requests.clear();
+        self.unsaved = None;
         self.now.mono = Instant::ZERO;
         self.note("agent restarts");
         self.step(Input::Tick);
@@ -389,24 +398,41 @@ impl Harness {
 
     /// Lets everything happen that happens now.
     pub(super) fn settle(&mut self) {
-        for _ in 0..STEPS_MAX {
-            if let Some((id, request)) = self.requests.pop_front() {
-                let response = self.serve(&request);
-                self.step(Input::Answer(id, response));
-            } else if let Some(event) = self.due_event() {
-                if self.runtime.is_current(&event) {
-                    if let RuntimeEvent::ContainerExited { id, exit } = &event {
-                        self.note(&format!("{}/{} exits with {}", id.container, id.instance, exit.code));
-                    }
-                    self.step(Input::Runtime(event));
+        assert!((0..STEPS_MAX).any(|_| !self.turn()), "the agent does not settle");
+    }
+
+    /// Gives the agent one input that is due; whether there was one.
+    pub(super) fn turn(&mut self) -> bool {
+        if let Some((id, request)) = self.requests.pop_front() {
+            let response = self.serve(&request);
+            self.step(Input::Answer(id, response));
+        } else if let Some(event) = self.due_event() {
+            if self.runtime.is_current(&event) {
+                if let RuntimeEvent::ContainerExited { id, exit } = &event {
+                    self.note(&format!("{}/{} exits with {}", id.container, id.instance, exit.code));
                 }
-            } else if self.is_due() {
-                self.step(Input::Tick);
-            } else {
-                return;
+                self.step(Input::Runtime(event));
             }
+        } else if let Some(checkpoint) = self.unsaved.take() {
+            let result = self.disk_refusal.map_or(Ok(()), |why| Err(why.to_owned()));
+            if result.is_ok() {
+                self.checkpoint = Some(checkpoint);
+            }
+            self.step(Input::CheckpointSaved(result));
+        } else if self.is_due() {
+            self.step(Input::Tick);
+        } else {
+            return false;
         }
-        panic!("the agent does not settle");
+        true
+    }
+
+    /// How often instances of the containers with this name were started.
+    pub(super) fn starts_of(&self, container: &str) -> usize {
+        self.timeline
+            .iter()
+            .filter(|line| line.contains(&format!(" {container}/")) && line.ends_with(" starts"))
+            .count()
     }
 
     pub(super) fn advance(&mut self, duration: Duration) {
@@ -432,7 +458,10 @@ impl Harness {
             match output {
                 Output::Request(id, request) => self.requests.push_back((id, request)),
                 Output::Runtime(command) => self.command(&command),
-                Output::Checkpoint(checkpoint) => self.checkpoint = Some(checkpoint),
+                Output::Checkpoint(checkpoint) => {
+                    self.checkpoints += 1;
+                    assert!(self.unsaved.replace(checkpoint).is_none(), "the last checkpoint has no answer yet");
+                }
                 Output::Event(event) => {
                     let kind = if event.event_type == EventType::Normal { "Normal" } else { "Warning" };
                     if event.regarding.resource == PODS {
