@@ -42,8 +42,13 @@ impl Pins {
         make(&volume, part)?;
         // Opening a pipe for reading would wait for its writer.
         let opened = volume.open_with(part, OpenOptions::new().read(true).custom_flags(O_NONBLOCK))?;
-        let place = self.folder.join(self.next.replace(self.next.get() + 1).to_string());
-        fs::create_dir_all(&self.folder)?;
+        let number = self.next.replace(self.next.get() + 1);
+        if number == 0 {
+            // An Engine that does not see this process's mounts must find no pin. It would mount the empty file below, and lose the writes.
+            fs::create_dir_all(&self.folder)?;
+            mount(Some("tmpfs"), &self.folder, Some("tmpfs"), MsFlags::empty(), Some("mode=700"))?;
+        }
+        let place = self.folder.join(number.to_string());
         if opened.metadata()?.is_dir() {
             fs::create_dir(&place)?;
         } else {
@@ -61,6 +66,7 @@ impl Pins {
             // Neither deletes a folder's contents, and both fail while something is mounted there.
             let _ = fs::remove_file(pin.path()).or_else(|_| fs::remove_dir(pin.path()));
         }
+        let _ = umount2(&self.folder, MntFlags::MNT_DETACH);
         let _ = fs::remove_dir(&self.folder);
         if let Some(pod) = self.folder.parent() {
             let _ = fs::remove_dir(pod);
