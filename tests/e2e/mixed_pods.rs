@@ -9,7 +9,8 @@ use crate::tests;
 
 tests! {
     webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes: [Kubectl, Docker, WasmTargets],
-    a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_single_file: [Kubectl],
+    a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket: [Kubectl],
+    no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work: [Kubectl, Docker],
 }
 
 /// An image with a program that talks in datagrams.
@@ -119,7 +120,7 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
     });
 }
 
-fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_single_file() {
+fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket() {
     let cluster = Embedded::up();
     let files = Guest::new().cat("word").write("note", "from a guest\n").exit(0);
     cluster.import("test/files:v1", &files.wat());
@@ -137,6 +138,53 @@ fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_single_file() {
     cluster.kubectl("delete pod reads --timeout=30s");
     let left = std::fs::read_to_string(folder.path().join("note")).expect("it is still there");
     assert_eq!(left, "from a guest\n");
-    create(&cluster, &pod("file", json!({"path": folder.path().join("word"), "type": "File"})));
-    event(&cluster, "file", "WebAssembly sees folders of the node, and no single file");
+    create(&cluster, &pod("socket", json!({"path": folder.path().join("word"), "type": "Socket"})));
+    event(&cluster, "socket", "WebAssembly sees only files and folders");
+}
+
+/// Names each file that it can read, renames a folder above the data, and writes to a claim's file.
+const LOOKS: &str = r#"cd "/host$0"; for file in note "$1/admin.token" "$2"; do test -s "$file" && echo "sees $file"; done
+    busybox mv "/host$0" "/host$0.moved" 2>/dev/null && echo moved; test -d /host/proc/1 && echo "sees /proc"; echo line >>/db"#;
+
+fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
+    let docker = Docker::new();
+    let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
+    let cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
+    let (data, home) = (cluster.data_dir(), cluster.path(""));
+    let text = |path: &std::path::Path| path.to_str().expect("it is text").trim_end_matches('/').to_owned();
+    std::fs::write(home.join("note"), "harmless").expect("a file is written");
+    cluster.import("test/files:v1", &Guest::new().cat("note").exit(0).wat());
+    cluster.apply(&format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: own}},
+            spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}
+---
+{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: data}},
+    spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}, volumeName: data, storageClassName: ''}}}}
+---
+{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: data}},
+    spec: {{accessModes: [ReadWriteOnce], capacity: {{storage: 1Mi}}, hostPath: {{path: '{}/volumes'}}}}}}",
+        text(&data)
+    ));
+    let claim = |name: &str| json!({"name": "v", "persistentVolumeClaim": {"claimName": name}});
+    let host = |path: &std::path::Path| json!({"name": "v", "hostPath": {"path": path}});
+    let mounts = json!([{"name": "v", "mountPath": "/v"}]);
+    let refused = [("data", host(&data)), ("kubeconfig", host(&cluster.kubeconfig())), ("volume", claim("data"))];
+    for (runtime, image) in [("guest", "test/files:v1"), ("container", crate::harness::IMAGE)] {
+        for (name, volume) in &refused {
+            let (name, container) = (format!("{runtime}-{name}"), json!({"image": image, "volumeMounts": mounts}));
+            create(&cluster, &crate::containers::pod(&name, "true", &json!({"volumes": [volume]}), &container));
+            event(&cluster, &name, "the node hides its data");
+        }
+    }
+    let [seen_data, seen_kubeconfig] = [&data, &cluster.kubeconfig()].map(|path| format!("/host{}", text(path)));
+    let command = json!(["/bin/sh", "-c", LOOKS, text(&home), seen_data, seen_kubeconfig]);
+    let parts = json!([{"name": "root", "mountPath": "/host"}, {"name": "v", "mountPath": "/db", "subPath": "db"}]);
+    let script = |name: &str, script: &str| json!({"name": name, "image": crate::harness::IMAGE, "command": ["/bin/sh", "-c", script], "volumeMounts": mounts});
+    let looks = json!({"name": "looks", "image": crate::harness::IMAGE, "command": command, "volumeMounts": parts});
+    let spec = json!({"restartPolicy": "Never", "volumes": [claim("own"), {"name": "root", "hostPath": {"path": "/"}}],
+        "initContainers": [script("makes", "echo first >/v/db"), looks], "containers": [script("reads", "cat /v/db")]});
+    create(&cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "looks"}, "spec": spec}));
+    wait(&cluster, "looks", "has succeeded", |status| phase(status, "Succeeded"));
+    assert_eq!(cluster.kubectl("logs looks -c looks").trim(), "sees note");
+    assert_eq!(cluster.kubectl("logs looks -c reads").trim(), "first\nline");
 }

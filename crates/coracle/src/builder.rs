@@ -56,6 +56,7 @@ pub struct ClusterBuilder {
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) key_dir: Option<PathBuf>,
+    pub(crate) protected_paths: Vec<PathBuf>,
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) clock: ClusterClock,
     pub(crate) seed: Option<u64>,
@@ -226,6 +227,15 @@ impl ClusterBuilder {
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.key_dir = Some(directory.into());
+        self
+    }
+
+    /// Hides a file or a folder from every pod's `hostPath` and PersistentVolume, as the data and key directories always are.
+    ///
+    /// Name each place where the program keeps the cluster's credentials. The path need not exist yet.
+    #[must_use]
+    pub fn protect(mut self, path: impl Into<PathBuf>) -> Self {
+        self.protected_paths.push(path.into());
         self
     }
 

@@ -93,7 +93,7 @@ impl Sealer {
     }
 
     /// The file that the keys are in.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 

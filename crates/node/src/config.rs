@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -113,6 +114,11 @@ pub struct NodeConfig {
     pub service_account_tokens: bool,
     /// Whether every bound claim counts as mounted, for a node whose containers open no file.
     pub pretends_volumes: bool,
+    /// The absolute paths that no `hostPath` or PersistentVolume may show: the data and key directories, for example.
+    pub protected_paths: Vec<PathBuf>,
+    /// The absolute path of the folder in which the node makes the folders of claims, each with its PersistentVolume's name.
+    /// Pods mount those although they are below a protected path.
+    pub volumes_dir: Option<PathBuf>,
     /// Whether a passed probe holds until its container exits, and no pod uses the disk. The agent then repeats neither check.
     pub steady_containers: bool,
     /// Whether the agent gives checkpoints.
@@ -151,6 +157,8 @@ impl NodeConfig {
             service_account_tokens: false,
             pretends_volumes: false,
             steady_containers: false,
+            protected_paths: Vec::new(),
+            volumes_dir: None,
             checkpoints: true,
             crash_loop_max: Duration::from_mins(5),
         }

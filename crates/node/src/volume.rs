@@ -54,7 +54,7 @@ pub(crate) fn contents(
         return Ok(VolumeSource::EmptyDir { size_limit, in_memory: source.medium.as_deref() == Some("Memory") });
     } else if let Some(source) = volume.host_path.as_ref().filter(|_| host_paths) {
         let (path, expects) = (source.path.clone(), source.r#type.clone().unwrap_or_default());
-        return Ok(VolumeSource::HostPath { path, expects });
+        return Ok(VolumeSource::HostPath { path, expects, protected: downward.config.protected_paths.clone() });
     } else if let Some(source) = &volume.image {
         let reference = source.reference.clone().unwrap_or_default();
         let policy = PullPolicy::of(source.pull_policy.as_deref(), &reference);

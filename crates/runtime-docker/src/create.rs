@@ -264,15 +264,19 @@ fn mount(mounted: Mounted) -> Mount {
             target: Some(path),
             read_only: Some(read_only),
             bind_options: Some(MountBindOptions {
-                propagation: Some(match propagation {
-                    Propagation::None => MountBindOptionsPropagationEnum::RPRIVATE,
-                    Propagation::HostToContainer => MountBindOptionsPropagationEnum::RSLAVE,
-                    Propagation::Bidirectional => MountBindOptionsPropagationEnum::RSHARED,
-                }),
+                propagation: match propagation {
+                    // The Engine's default is private. It refuses that word for a path above its own folder, such as `/`.
+                    Propagation::None => None,
+                    Propagation::HostToContainer => Some(MountBindOptionsPropagationEnum::RSLAVE),
+                    Propagation::Bidirectional => Some(MountBindOptionsPropagationEnum::RSHARED),
+                },
                 ..MountBindOptions::default()
             }),
             ..Mount::default()
         },
+        Mounted::Empty { path } => {
+            Mount { typ: Some(MountType::TMPFS), target: Some(path), read_only: Some(true), ..Mount::default() }
+        }
         Mounted::Volume { name, part, path, read_only } => Mount {
             typ: Some(MountType::VOLUME),
             source: Some(name),

@@ -20,7 +20,7 @@ use crate::engine::sentence;
 use crate::pod::PodWorker;
 use crate::runtime::DockerRuntime;
 use crate::shared::Shared;
-use crate::volume::Place;
+use crate::volume::{HostPath, Place};
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1_024;
@@ -36,6 +36,10 @@ pub struct PodVolume {
     pub path: PathBuf,
     /// The volume holds files from the cluster and is read-only.
     pub read_only: bool,
+    /// Its type, as `hostPath.type` has it.
+    pub expects: String,
+    /// The node's paths that it must not show.
+    pub protected: Vec<PathBuf>,
 }
 
 impl PodNetwork {
@@ -166,7 +170,11 @@ impl DockerRuntime {
             let places = crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox).await?;
             let place = places.get(volume).ok_or_else(|| format!("volume {volume:?} is not there"))?;
             let (path, read_only) = match place {
-                Place::Folder(path) | Place::Host(path) | Place::Shared { folder: path, .. } => (path.clone(), false),
+                Place::Host(host) => {
+                    let HostPath { path, expects, protected } = host.clone();
+                    return Ok(PodVolume { path, read_only: false, expects, protected });
+                }
+                Place::Folder(path) | Place::Shared { folder: path, .. } => (path.clone(), false),
                 Place::Given(path) => (path.clone(), true),
                 Place::Memory(memory) => {
                     let why = || {
@@ -177,7 +185,7 @@ impl DockerRuntime {
                     (memory.folder.clone().ok_or_else(why)?, false)
                 }
             };
-            Ok(PodVolume { path, read_only })
+            Ok(PodVolume { path, read_only, expects: "Directory".into(), protected: Vec::new() })
         })
     }
 }

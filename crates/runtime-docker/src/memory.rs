@@ -15,7 +15,7 @@ use coracle_node::runtime::{ContainerSpec, Sandbox};
 
 use crate::engine::{is_missing, sentence};
 use crate::shared::Shared;
-use crate::volume::{Memory, Place};
+use crate::volume::{HostPath, Memory, Place};
 use crate::{create, images, labels, watch};
 
 /// The Engine's API that mounts a part of a volume (Engine 26).
@@ -84,7 +84,10 @@ pub(crate) async fn share(
     volumes: &mut BTreeMap<String, Place>,
 ) -> Result<(), String> {
     for mount in spec.mounts.iter().filter(|mount| mount.sub_path.is_some() && mounts_parts(docker)) {
-        let Some(Place::Folder(folder) | Place::Host(folder)) = volumes.get(&mount.volume) else { continue };
+        let Some(Place::Folder(folder) | Place::Host(HostPath { path: folder, .. })) = volumes.get(&mount.volume)
+        else {
+            continue;
+        };
         let folder = folder.clone();
         let name = labels::volume_name(&sandbox.pod, &mount.volume);
         let device = folder.to_string_lossy().into_owned();

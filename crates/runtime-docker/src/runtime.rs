@@ -93,6 +93,11 @@ impl DockerRuntime {
         Ok(Arc::new(Self { shared, pods: Pods::default(), looked, _temporary: temporary, threads: Some(threads) }))
     }
 
+    /// The folder of the pods' files, which is a temporary one unless the options name it.
+    pub fn state_dir(&self) -> &Path {
+        &self.shared.state_dir
+    }
+
     /// Waits until the Engine was looked for: whether it can be used, or the sentence that says why not.
     pub async fn health(&self) -> Result<(), String> {
         // The sender is with the threads, which are there as long as this is.

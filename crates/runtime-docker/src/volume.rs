@@ -17,6 +17,7 @@ use coracle_node::runtime::{ContainerSpec, Mount, Propagation, Sandbox, StorageU
 
 pub(crate) mod image;
 pub(crate) mod pins;
+pub(crate) mod protected;
 
 use pins::Pins;
 
@@ -33,6 +34,16 @@ pub(crate) enum Mounted {
     Path { host: PathBuf, path: String, read_only: bool, propagation: Propagation },
     /// A volume of Docker's, or the part of it that this path in it leads to.
     Volume { name: String, part: Option<String>, path: String, read_only: bool },
+    /// An empty, read-only folder that hides what is below it.
+    Empty { path: String },
+}
+
+/// A volume that is a path of the node, as [`VolumeSource::HostPath`] describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HostPath {
+    pub(crate) path: PathBuf,
+    pub(crate) expects: String,
+    pub(crate) protected: Vec<PathBuf>,
 }
 
 /// Where a volume of a pod is.
@@ -43,7 +54,7 @@ pub(crate) enum Place {
     /// A folder of given files: mounts are read-only.
     Given(PathBuf),
     /// A path of the node.
-    Host(PathBuf),
+    Host(HostPath),
     /// In memory: a volume of Docker's.
     Memory(Memory),
     /// A folder that containers write to, which Docker has as a volume of this name as well: its parts are mounted through that.
@@ -123,9 +134,10 @@ impl PodDir {
                 replace_files(&folder, files, group)?;
                 Ok(Place::Given(folder))
             }
-            VolumeSource::HostPath { path, expects } => {
+            VolumeSource::HostPath { path, expects, protected } => {
+                protected::check(Path::new(path), protected)?;
                 host_path(Path::new(path), expects)?;
-                Ok(Place::Host(path.into()))
+                Ok(Place::Host(HostPath { path: path.into(), expects: expects.clone(), protected: protected.clone() }))
             }
         }
     }
@@ -201,9 +213,11 @@ fn resolve(mount: &Mount, place: Place, pins: Option<&Pins>) -> Result<Mounted, 
         (Place::Memory(memory), _) => return resolve_memory(mount, memory, pins),
         (Place::Given(path), None) => (path, true),
         (Place::Given(path), Some(sub_path)) => (given_file(&path, sub_path)?, true),
-        (Place::Folder(path) | Place::Host(path) | Place::Shared { folder: path, .. }, None) => (path, false),
+        (Place::Folder(path) | Place::Host(HostPath { path, .. }) | Place::Shared { folder: path, .. }, None) => {
+            (path, false)
+        }
         (Place::Shared { folder, name }, Some(sub_path)) => return part_of(mount, name, Some(&folder), sub_path),
-        (Place::Folder(path) | Place::Host(path), Some(sub_path)) => match pins {
+        (Place::Folder(path) | Place::Host(HostPath { path, .. }), Some(sub_path)) => match pins {
             Some(pins) => (pinned(pins, &path, sub_path)?, false),
             None => return Err(without_parts(mount)),
         },

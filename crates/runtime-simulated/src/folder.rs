@@ -126,6 +126,15 @@ impl Folder {
         Ok(file)
     }
 
+    /// Gives a file of another folder a name where nothing is.
+    pub(crate) fn link(&self, path: &str, file: File) -> Result<(), Errno> {
+        let mut tree = locked(&self.0);
+        tree.has_room(path)?;
+        let file = File { inode: tree.inode(), ..file };
+        tree.entries.insert(path.to_owned(), Entry::File(file));
+        Ok(())
+    }
+
     /// Makes an empty folder where nothing is.
     pub(crate) fn create_folder(&self, path: &str) -> Result<(), Errno> {
         let mut tree = locked(&self.0);

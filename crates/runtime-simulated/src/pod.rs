@@ -67,14 +67,18 @@ impl Pod {
     }
 
     /// Finds or makes everything that a container mounts. WASI gives guests folders, never single files: a mounted file is
-    /// put into a folder of the container's own.
+    /// linked into a folder of the container's own, or copied there if the mount is read-only.
     pub(crate) fn prepare(&self, spec: &ContainerSpec) -> Result<Prepared, String> {
         let mut preopens: Vec<Preopen> = Vec::new();
         let mut made: BTreeMap<String, Folder> = BTreeMap::new();
         for mount in &spec.mounts {
             match self.mounted(mount)? {
                 Mounted::Folder(preopen) => preopens.push(preopen),
-                Mounted::File(file) => {
+                Mounted::File { file, read_only: false } => {
+                    let (folder, name) = place(&mut made, &mount.path)?;
+                    folder.link(&name, file).map_err(|_| format!("mount {}: the name is taken", mount.path))?;
+                }
+                Mounted::File { file, read_only: true } => {
                     let (folder, name) = place(&mut made, &mount.path)?;
                     let copied = folder.create(&name).and_then(|copy| folder.write(&copy, 0, &file.head(usize::MAX)));
                     copied.map_err(|_| format!("mount {}: it cannot be copied", mount.path))?;
@@ -108,11 +112,11 @@ impl Pod {
             Some(path) => resolve("", path).map_err(|_| outside(path))?,
             None => String::new(),
         };
+        let read_only = mount.read_only || volume.given;
         if let Ok(Entry::File(file)) = volume.folder.find(&path) {
-            return Ok(Mounted::File(file));
+            return Ok(Mounted::File { file, read_only });
         }
         volume.folder.create_folders(&path).map_err(|_| format!("mount subPath {path:?}: it cannot be made"))?;
-        let read_only = mount.read_only || volume.given;
         let (folder, guest) = (volume.folder.clone(), mount.path.clone());
         Ok(Mounted::Folder(Preopen { folder, path, guest, read_only }))
     }
@@ -152,7 +156,7 @@ fn add_root(preopens: &mut Vec<Preopen>, spec: &ContainerSpec) -> Result<(), Str
 
 enum Mounted {
     Folder(Preopen),
-    File(File),
+    File { file: File, read_only: bool },
 }
 
 /// The folder, made for a container, in which it is to see a file, and the file's name there.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use coracle_guest_contract::InstanceMemory;
 use coracle_node::runtime::{ContainerId, LogStream};
 use wasmtime::{Store, StoreContextMut, UpdateDeadline};
-use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView};
 use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
@@ -15,7 +14,7 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 use crate::account::Account;
 use crate::flow::{GuestIn, GuestOut};
 use crate::limiter::Limiter;
-use crate::open_files;
+use crate::open_files::OpenFiles;
 use crate::outgoing::Outgoing;
 use crate::platform::Platform;
 use crate::program::Code;
@@ -29,9 +28,6 @@ use crate::surroundings::Surroundings;
 /// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their host memory, a few megabytes at most, does not
 /// count as the guest's.
 const HANDLES_MAX: usize = 4_096;
-
-/// Open files that a guest may have even when the node runs short.
-const FILES_LEFT_ALONE: usize = 64;
 
 /// The state of an instance.
 pub(crate) struct Guest {
@@ -71,18 +67,6 @@ impl WasiHttpView for Guest {
 }
 
 impl Guest {
-    /// Fails where the process runs out of open files and this guest has many.
-    fn leave_files(&mut self) -> wasmtime::Result<()> {
-        let WasiCtxView { table, .. } = self.wasi.ctx();
-        let mut files = table.iter_mut().filter(|entry| entry.is::<Descriptor>());
-        // Most have few, and whether files are scarce takes the kernel to say.
-        if files.nth(FILES_LEFT_ALONE).is_none() || !open_files::are_scarce() {
-            return Ok(());
-        }
-        let files = FILES_LEFT_ALONE + 1 + files.count();
-        Err(wasmtime::Error::msg(format!("the node runs out of open files, and {files} of them are this guest's")))
-    }
-
     /// Aborts the unfinished HTTP bodies of WASI 0.2. If they were only dropped with the store, wasmtime would end them as complete.
     pub(crate) fn abort_bodies(&mut self) {
         for body in self.wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
@@ -122,7 +106,7 @@ pub(crate) enum Stdio {
 }
 
 impl Environment {
-    fn context(&self, code: &Code, shared: &Shared) -> wasmtime::Result<WasiP1Ctx> {
+    fn context(&self, code: &Code, files: &OpenFiles, shared: &Shared) -> wasmtime::Result<WasiP1Ctx> {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
@@ -144,10 +128,7 @@ impl Environment {
         if let Some(inline) = &shared.inline {
             inline.furnish(&mut builder);
         }
-        if code.is_module() {
-            self.surroundings.furnish(&mut builder)?;
-        }
-        let mut wasi = builder.build_p1();
+        let mut wasi = if code.is_module() { self.surroundings.furnish(builder, files)? } else { builder.build_p1() };
         wasi.ctx().table.set_max_capacity(HANDLES_MAX);
         Ok(wasi)
     }
@@ -157,6 +138,8 @@ impl Environment {
         let host = &shared.host;
         let uid = self.id.pod.clone();
         let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
+        let wasi = self.context(code, &pod.files, shared)?;
+        let outgoing = Outgoing::new(Arc::clone(host), uid.clone(), pod.files.clone());
         let network = GuestNetwork {
             network: Arc::clone(&shared.network),
             host: Arc::clone(host),
@@ -167,9 +150,9 @@ impl Environment {
             platform: Arc::clone(&self.platform),
         };
         let guest = Guest {
-            wasi: self.context(code, shared)?,
+            wasi,
             http: WasiHttpCtx::new(),
-            outgoing: Outgoing::new(Arc::clone(host), self.id.pod.clone()),
+            outgoing,
             platform: Arc::clone(&self.platform),
             surroundings: Arc::clone(&self.surroundings),
             network,
@@ -195,8 +178,7 @@ impl Environment {
             store.data_mut().fuel = tank;
         }
         store.set_epoch_deadline(1);
-        store.epoch_deadline_callback(move |mut context| {
-            context.data_mut().leave_files()?;
+        store.epoch_deadline_callback(move |context| {
             settle_fuel(context)?;
             Ok(if slices::is_over() { UpdateDeadline::Yield(1) } else { UpdateDeadline::Continue(1) })
         });

@@ -6,7 +6,7 @@
 //! A handler of 0.3 needs a `run` of 0.3 for that.
 //!
 //! The runtime decides nothing. Restarts, back-off, pull policy and phases are the agent's. And no guest ever reaches
-//! the operating system's network, a file outside of its pod's folder, or a thread that is not a guest thread.
+//! the operating system's network, a file outside of its pod's volumes, or a thread that is not a guest thread.
 //!
 //! - Ends: see `coracle_guest_contract::exit`. WASI has no signals: stopping ends a command at once (143), unless it imports `termination` of
 //!   `coracle:pod/lifecycle` and ends by itself. A service finishes its open requests and exits with 0. Killing is 137.
@@ -36,6 +36,7 @@ mod program;
 
 mod exchange;
 mod exit;
+mod filesystem;
 mod flow;
 mod guest;
 mod limiter;

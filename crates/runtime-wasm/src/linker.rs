@@ -14,7 +14,7 @@ use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsView};
 use wasmtime_wasi::{WasiView as _, p1, p2, p3};
 
 use crate::guest::Guest;
-use crate::{exit, platform, sockets, surroundings};
+use crate::{exit, filesystem, platform, sockets, surroundings};
 
 /// Tells the linker that the functions of `wasi:io` get the table of handles.
 struct HasTable;
@@ -29,6 +29,7 @@ pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<
     p1::add_to_linker_async(&mut linker, |guest: &mut Guest| &mut guest.wasi)?;
     linker.allow_shadowing(true);
     sockets::wasi1::add_to_linker(&mut linker)?;
+    filesystem::wasi1::add_to_linker(&mut linker)?;
     exit::add_wasi1_to_linker(&mut linker)?;
     Ok(linker)
 }
@@ -70,6 +71,7 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     // The next two interfaces only make and drop the empty handle of a network.
     instance_network::add_to_linker::<_, WasiSockets>(linker, WasiSocketsView::sockets)?;
     network::add_to_linker::<_, WasiSockets>(linker, &network::LinkOptions::default(), WasiSocketsView::sockets)?;
+    crate::filesystem::add_wasi2_to_linker(linker)?;
     sockets::add_wasi2_to_linker(linker)?;
     surroundings::add_wasi2_to_linker(linker)?;
     wasmtime_wasi_http::p2::add_only_http_to_linker_async(linker)
@@ -80,6 +82,7 @@ fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     p3::clocks::add_to_linker(linker)?;
     p3::filesystem::add_to_linker(linker)?;
     p3::random::add_to_linker(linker)?;
+    filesystem::add_wasi3_to_linker(linker)?;
     sockets::add_wasi3_to_linker(linker)?;
     surroundings::add_wasi3_to_linker(linker)?;
     wasmtime_wasi_http::p3::add_to_linker(linker)

@@ -18,6 +18,7 @@ use coracle_node::runtime::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::open_files::OpenFiles;
 use crate::service::Service;
 use crate::sockets::{Arrivals, Mailbox};
 
@@ -80,6 +81,8 @@ pub(crate) struct PodNetwork {
     pub(crate) address: IpAddr,
     /// Another runtime made the sandbox.
     pub(crate) is_shared: bool,
+    /// The descriptors of its sockets and its files.
+    pub(crate) files: OpenFiles,
     sockets: Arc<Semaphore>,
     /// The next ephemeral port to try.
     next: AtomicU16,
@@ -165,10 +168,10 @@ pub(crate) fn sides(pod: &PodNetwork, address: IpAddr) -> Option<&'static [Side]
 
 impl Network {
     /// A pod begins.
-    pub(crate) fn add_pod(&self, sandbox: &Sandbox) {
+    pub(crate) fn add_pod(&self, sandbox: &Sandbox, files: OpenFiles) {
         let (pod, is_shared) = (&sandbox.pod, sandbox.runtime != RuntimeKind::Wasm);
         let (sockets, next) = (Arc::new(Semaphore::new(SOCKETS_MAX)), AtomicU16::new(*EPHEMERAL.start()));
-        let network = PodNetwork { address: sandbox.address, is_shared, sockets, next };
+        let network = PodNetwork { address: sandbox.address, is_shared, files, sockets, next };
         self.lock().pods.insert(pod.clone(), Arc::new(network));
     }
 
@@ -224,7 +227,9 @@ impl Network {
             [side] => network.address_at(*side, false),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
+        let permit = network.files.acquire()?;
         let opened = host.open_port(pod, SocketAddr::new(address, port), protocol == Protocol::Udp);
+        let opened = opened.map(|opened| OpenPort::new(opened.port(), (opened, permit)));
         let told = |error: &_| tracing::debug!(%pod, port, ?protocol, %error, "a guest does not get a port of its pod");
         opened.inspect_err(told).map(Some)
     }
@@ -302,12 +307,12 @@ impl Network {
     ) -> Connecting {
         let network = self.pod(pod);
         let side = network.as_ref().and_then(|network| network.side(to.ip())).unwrap_or(Side::Own);
-        match self.open(pod, to.port(), side, from) {
-            Ok(connecting) => connecting,
-            Err(_) if network.is_some_and(|network| network.is_shared) => {
-                host.connect(pod, Destination { host: to.ip().to_string(), port: to.port() })
+        match (self.open(pod, to.port(), side, from), network) {
+            (Ok(connecting), _) => connecting,
+            (Err(_), Some(network)) if network.is_shared => {
+                network.files.dial(|| host.connect(pod, Destination { host: to.ip().to_string(), port: to.port() }))
             }
-            Err(error) => Box::pin(ready(Err(error))),
+            (Err(error), _) => Box::pin(ready(Err(error))),
         }
     }
 

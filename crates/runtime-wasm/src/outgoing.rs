@@ -13,7 +13,9 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
+use crate::open_files::OpenFiles;
 use crate::pipe::Inside;
+use crate::sockets::Fault;
 
 /// How long each part of a request may take where the guest sets no limit: wasmtime's own default.
 const TIMEOUT: Duration = Duration::from_mins(10);
@@ -23,6 +25,7 @@ const TIMEOUT: Duration = Duration::from_mins(10);
 pub(crate) struct Outgoing {
     host: Arc<dyn RuntimeHost>,
     pod: Uid,
+    files: OpenFiles,
 }
 
 impl fmt::Debug for Outgoing {
@@ -32,8 +35,8 @@ impl fmt::Debug for Outgoing {
 }
 
 impl Outgoing {
-    pub(crate) fn new(host: Arc<dyn RuntimeHost>, pod: Uid) -> Self {
-        Self { host, pod }
+    pub(crate) fn new(host: Arc<dyn RuntimeHost>, pod: Uid, files: OpenFiles) -> Self {
+        Self { host, pod, files }
     }
 }
 
@@ -66,7 +69,7 @@ impl Outgoing {
         // An IPv6 address stands in brackets in an authority, and without them in a destination.
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let to = Destination { host, port: authority.port_u16().unwrap_or(80) };
-        let connecting = self.host.connect(&self.pod, to);
+        let connecting = self.files.dial(|| self.host.connect(&self.pod, to));
         let stream = tokio::time::timeout(options.connect_timeout.unwrap_or(TIMEOUT), connecting)
             .await
             .map_err(|_| Error::ConnectionTimeout)?
@@ -91,6 +94,9 @@ fn origin_form(uri: &Uri) -> Uri {
 fn connect_error(error: OpenError) -> Error {
     if error.0.contains("no such host") {
         return Error::DnsError { rcode: Some(error.0), info_code: None };
+    }
+    if Fault::from(&error) == Fault::TooMany {
+        return Error::ConnectionLimitReached;
     }
     Error::Connect(std::io::Error::new(std::io::ErrorKind::ConnectionRefused, error.0))
 }

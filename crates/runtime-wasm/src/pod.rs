@@ -22,7 +22,7 @@ use crate::platform::Platform;
 use crate::shared::Shared;
 use crate::stdio::Outputs;
 use crate::surroundings::Surroundings;
-use crate::volume::{self, PodDir};
+use crate::volume::{self, NodeFiles, PodDir};
 
 /// Why there is no other pod where each would hold a file that the node needs for itself.
 const NO_FILES: &str = "the node has as many files open as it may but for those that it keeps for itself; \
@@ -35,12 +35,14 @@ pub(crate) struct PodWorker {
     uid: Uid,
     sandbox: Option<Sandbox>,
     account: PodAccount,
+    node_files: NodeFiles,
     containers: BTreeMap<ContainerId, Arc<Container>>,
 }
 
 impl PodWorker {
     pub(crate) fn new(shared: Arc<Shared>, uid: Uid) -> Self {
-        Self { shared, uid, sandbox: None, account: PodAccount::default(), containers: BTreeMap::new() }
+        let (account, node_files) = (PodAccount::default(), NodeFiles::default());
+        Self { shared, uid, sandbox: None, account, node_files, containers: BTreeMap::new() }
     }
 
     /// Whether nothing of the pod is left.
@@ -94,7 +96,7 @@ impl PodWorker {
             Err(error) => Err(error),
         };
         if result.is_ok() {
-            self.shared.network.add_pod(&sandbox);
+            self.shared.network.add_pod(&sandbox, self.node_files.open.clone());
             self.sandbox = Some(sandbox);
         }
         self.tell(RuntimeEvent::SandboxCreated { pod: self.uid.clone(), result });
@@ -118,8 +120,9 @@ impl PodWorker {
         self.tell(RuntimeEvent::SandboxRemoved { pod: self.uid.clone() });
     }
 
-    async fn write_volume(&self, volume: String, source: VolumeSource) {
+    async fn write_volume(&mut self, volume: String, source: VolumeSource) {
         let name = volume.clone();
+        self.node_files.note(&volume, &source);
         let result = match (&self.sandbox, self.dir()) {
             (Some(_), Ok(dir)) => match source {
                 VolumeSource::Image { reference, policy, logins } => {
@@ -158,14 +161,15 @@ impl PodWorker {
             .await
             .map_err(|error| ContainerError::Create(format!("image {:?}: {error}", spec.image)))?;
         let (dir, wanted) = (self.dir().map_err(ContainerError::Create)?, spec.clone());
-        let prepared = blocking(move || dir.prepare(&wanted)).await.map_err(ContainerError::Create)?;
+        let node_files = self.node_files.clone();
+        let prepared = blocking(move || dir.prepare(&wanted, &node_files)).await.map_err(ContainerError::Create)?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Platform::new(&shared.host, sandbox, &spec, &outputs, program.asks_for_pod);
         let surroundings = Surroundings {
             args: arguments(&spec, &image.config.entrypoint, &image.config.cmd),
             env: environment(&spec, sandbox, &image.config.env),
             working_dir: spec.working_dir.clone().unwrap_or_else(|| "/".to_owned()),
-            preopens: prepared.preopens,
+            mounts: prepared.mounts,
         };
         let environment = Environment {
             id: spec.id.clone(),

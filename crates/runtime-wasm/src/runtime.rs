@@ -120,6 +120,11 @@ impl WasmRuntime {
         Ok(Arc::new(Self { shared, pods: Pods::default(), threads, temporary }))
     }
 
+    /// The folder of the images and the pods' files, which is a temporary one unless the options name it.
+    pub fn state_dir(&self) -> &Path {
+        self.shared.pods_dir.parent().unwrap_or(&self.shared.pods_dir)
+    }
+
     /// Takes an image into the store: a module or a component, binary or text. It may be used at once.
     /// A large image starts to compile now.
     ///

@@ -223,11 +223,11 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
         let code = if has_terminal {
             // A terminal has one output. The errors, a line for each argument at most, come last.
             let (mut screen, mut errors) = (TerminalLines(&mut stdout), Vec::<u8>::new());
-            let code = tool.run(&surroundings.preopens, &mut *stdin, &mut screen, &mut errors);
+            let code = tool.run(&surroundings.mounts, &mut *stdin, &mut screen, &mut errors);
             let _ = screen.write_all(&errors);
             code
         } else {
-            tool.run(&surroundings.preopens, &mut *stdin, &mut stdout, &mut stderr)
+            tool.run(&surroundings.mounts, &mut *stdin, &mut stdout, &mut stderr)
         };
         let _ = (stdout.shutdown(), stderr.shutdown());
         code

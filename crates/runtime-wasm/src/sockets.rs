@@ -133,6 +133,7 @@ impl From<&OpenError> for Fault {
         match () {
             () if says("i/o timeout") || says("timed out") => Self::Timeout,
             () if says("no route to host") || says("unreachable") || says("not reachable") => Self::Unreachable,
+            () if says("out of open files") => Self::TooMany,
             () => Self::Refused,
         }
     }

@@ -3,14 +3,18 @@
 //! A component gets them on first use. An instance for one request seldom needs them, and each folder takes two system calls.
 //! A module has them from its beginning.
 
+use std::sync::{Arc, PoisonError};
+
 use wasmtime::component::{Linker, Resource, ResourceTable};
-use wasmtime_wasi::filesystem::{Descriptor, Dir, OpenMode};
+use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystemView as _};
+use wasmtime_wasi::p1::WasiP1Ctx;
+use wasmtime_wasi::p2::bindings::filesystem::preopens::Host as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder, WasiView as _};
 
-use crate::exit;
 use crate::guest::Guest;
-use crate::slices;
-use crate::volume::Folder;
+use crate::open_files::{OpenFiles, file_of};
+use crate::volume::{Folder, Mounts};
+use crate::{exit, filesystem, slices};
 
 /// A folder that a guest sees.
 #[derive(Clone, Debug)]
@@ -34,31 +38,47 @@ pub(crate) struct Surroundings {
     pub(crate) args: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) working_dir: String,
-    /// The working directory comes first.
-    pub(crate) preopens: Vec<Preopen>,
+    pub(crate) mounts: Arc<Mounts>,
 }
 
 impl Surroundings {
-    /// Gives a module all of it.
-    pub(crate) fn furnish(&self, builder: &mut WasiCtxBuilder) -> wasmtime::Result<()> {
+    /// The context of a module, which gets all of it.
+    pub(crate) fn furnish(&self, mut builder: WasiCtxBuilder, files: &OpenFiles) -> wasmtime::Result<WasiP1Ctx> {
         builder.args(&self.args).envs(&self.env);
-        for preopen in &self.preopens {
+        let mut permits = Vec::new();
+        for preopen in &self.mounts.preopens {
+            permits.push(files.acquire()?);
             builder.preopened_dir(&preopen.folder.host, &preopen.guest, preopen.perms())?;
         }
-        Ok(())
+        let mut wasi = builder.build_p1();
+        for ((dir, _), permit) in wasi.filesystem().get_directories()?.into_iter().zip(permits) {
+            permit.keep_for(file_of(&wasi.ctx().table.delete(dir)?));
+        }
+        Ok(wasi)
     }
 
     /// Opens the folders for a component.
-    fn open(&self, table: &mut ResourceTable) -> wasmtime::Result<Vec<(Resource<Descriptor>, String)>> {
+    fn open(
+        &self,
+        table: &mut ResourceTable,
+        files: &OpenFiles,
+    ) -> wasmtime::Result<Vec<(Resource<Descriptor>, String)>> {
         let open = |preopen: &Preopen| {
             let dir = preopen.folder.open().map_err(|error| {
                 wasmtime::Error::new(error).context(format!("cannot open the volume at {}", preopen.guest))
             })?;
-            let mode = if preopen.read_only { OpenMode::READ } else { OpenMode::READ | OpenMode::WRITE };
-            let dir = Dir::new(dir.into_std_file(), preopen.perms(), mode, true);
+            let mut dir = filesystem::folder(dir, preopen.read_only, true);
+            // Instances share one descriptor, so that a service's open requests do not use up its pod's budget.
+            let mut in_use = preopen.folder.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(shared) = in_use.upgrade() {
+                dir.dir = shared;
+            } else {
+                files.acquire()?.keep_for(&dir.dir);
+                *in_use = Arc::downgrade(&dir.dir);
+            }
             Ok((table.push(Descriptor::Dir(dir))?, preopen.guest.clone()))
         };
-        self.preopens.iter().map(open).collect()
+        self.mounts.preopens.iter().map(open).collect()
     }
 }
 
@@ -87,7 +107,7 @@ fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -
         Box::new(async move {
             slices::has_files().await;
             let guest = guest.data_mut();
-            Ok((guest.surroundings.open(guest.wasi.ctx().table)?,))
+            Ok((guest.surroundings.open(guest.wasi.ctx().table, &guest.network.pod.files)?,))
         })
     })?;
     linker.allow_shadowing(false);

@@ -11,8 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use cap_std::fs::{Dir, OpenOptions};
 use coracle_guest_contract::absolute;
 
-use crate::surroundings::Preopen;
-use crate::volume::innermost;
+use crate::volume::{Access, Location, Mounts};
 
 /// The exit code of a failed `tar`.
 const TAR_FAILED: i32 = 2;
@@ -58,18 +57,18 @@ impl Tool {
     /// Runs to its end; the exit code. It waits for its input and output.
     pub(crate) fn run(
         &self,
-        preopens: &[Preopen],
+        mounts: &Mounts,
         stdin: &mut dyn Read,
         stdout: &mut dyn Write,
         stderr: &mut dyn Write,
     ) -> i32 {
         let result = match self {
-            Self::Pack(paths) => pack(preopens, paths, stdout),
-            Self::Unpack { folder } => unpack(preopens, folder, stdin),
-            Self::Test { kind, path } => return i32::from(!test(preopens, *kind, path)),
-            Self::Cat(paths) => return look::each("cat", paths, stderr, |path| look::cat(preopens, path, stdout)),
+            Self::Pack(paths) => pack(mounts, paths, stdout),
+            Self::Unpack { folder } => unpack(mounts, folder, stdin),
+            Self::Test { kind, path } => return i32::from(!test(mounts, *kind, path)),
+            Self::Cat(paths) => return look::each("cat", paths, stderr, |path| look::cat(mounts, path, stdout)),
             Self::List(listing, paths) => {
-                return look::each("ls", paths, stderr, |path| listing.list(preopens, path, paths.len() > 1, stdout));
+                return look::each("ls", paths, stderr, |path| listing.list(mounts, path, paths.len() > 1, stdout));
             }
         };
         match result {
@@ -127,42 +126,34 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
     }
 }
 
-/// A volume, and the path inside it that a guest's path leads to. A relative path starts in the first preopen.
-fn locate(preopens: &[Preopen], path: &str) -> io::Result<(Dir, PathBuf, bool)> {
-    let whole = guest_path(preopens, path);
-    let Some((preopen, rest)) = innermost(preopens, &whole) else {
-        let why = format!("{path}: not in a volume; a Wasm container has no other files");
-        return Err(io::Error::new(io::ErrorKind::NotFound, why));
-    };
-    let dir = preopen.folder.open()?;
-    Ok((dir, if rest.as_os_str().is_empty() { PathBuf::from(".") } else { rest.to_owned() }, preopen.read_only))
+/// Resolves a guest's path. A relative path starts in the first preopen.
+fn locate(mounts: &Mounts, path: &str) -> io::Result<Location> {
+    mounts.locate(&guest_path(mounts, path), Access::Follow)
 }
 
 /// The absolute form of a path. The first preopen is the working directory.
-fn guest_path(preopens: &[Preopen], path: &str) -> String {
-    let start = preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
-    absolute(&format!("{start}/{path}"))
+fn guest_path(mounts: &Mounts, path: &str) -> PathBuf {
+    let start = mounts.preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
+    absolute(&format!("{start}/{path}")).into()
 }
 
-fn test(preopens: &[Preopen], kind: char, path: &str) -> bool {
-    let Ok((dir, path, _)) = locate(preopens, path) else { return false };
-    dir.metadata(&path).is_ok_and(|found| match kind {
+fn test(mounts: &Mounts, kind: char, path: &str) -> bool {
+    locate(mounts, path).and_then(|found| found.metadata()).is_ok_and(|found| match kind {
         'd' => found.is_dir(),
         'f' => found.is_file(),
         _ => true,
     })
 }
 
-fn pack(preopens: &[Preopen], paths: &[String], stdout: &mut dyn Write) -> io::Result<()> {
+fn pack(mounts: &Mounts, paths: &[String], stdout: &mut dyn Write) -> io::Result<()> {
     let open = Cell::new(true);
     let mut archive = tar::Builder::new(WhileOpen { inner: stdout, open: &open });
     let packed = paths.iter().try_for_each(|path| {
-        let (dir, inside, _) = locate(preopens, path)?;
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
         // As tar does, names in the archive do not begin with a slash.
         let name = PathBuf::from(path.trim_start_matches('/'));
         let name = if name.as_os_str().is_empty() { PathBuf::from(".") } else { name };
-        append(&mut archive, preopens, Path::new(&guest_path(preopens, path)), &dir, &inside, &name, 0).map_err(named)
+        append(&mut archive, mounts, &guest_path(mounts, path), &name, 0).map_err(named)
     });
     // A terminated archive would count as complete despite any error.
     open.set(packed.is_ok());
@@ -187,17 +178,16 @@ impl Write for WhileOpen<'_> {
 
 fn append<W: Write>(
     archive: &mut tar::Builder<W>,
-    preopens: &[Preopen],
+    mounts: &Mounts,
     guest: &Path,
-    dir: &Dir,
-    path: &Path,
     name: &Path,
     depth: usize,
 ) -> io::Result<()> {
     if depth > DEPTH_MAX {
         return Err(io::Error::other(format!("{} is too deep", name.display())));
     }
-    let found = dir.symlink_metadata(path)?;
+    let at = mounts.locate(guest, Access::NoFollow)?;
+    let found = at.metadata()?;
     let mut header = tar::Header::new_gnu();
     header.set_mode(mode_of(&found));
     let modified = found
@@ -209,24 +199,19 @@ fn append<W: Write>(
         header.set_entry_type(tar::EntryType::Directory);
         header.set_size(0);
         archive.append_data(&mut header, name, io::empty())?;
-        for entry in dir.read_dir(path)? {
-            let entry = entry?.file_name();
-            let (guest, name) = (guest.join(&entry), name.join(&entry));
-            // A mount point is an empty folder here; its volume has the files.
-            match preopens.iter().find(|preopen| Path::new(&preopen.guest) == guest) {
-                Some(mount) => {
-                    append(archive, preopens, &guest, &mount.folder.open()?, Path::new("."), &name, depth + 1)?;
-                }
-                None => append(archive, preopens, &guest, dir, &path.join(&entry), &name, depth + 1)?,
-            }
+        // No level keeps its folder open, so a deep tree takes no more descriptors than a flat one.
+        let entries = look::names(&at)?;
+        drop(at);
+        for entry in entries {
+            append(archive, mounts, &guest.join(&entry), &name.join(&entry), depth + 1)?;
         }
     } else if found.is_symlink() {
         header.set_entry_type(tar::EntryType::Symlink);
         header.set_size(0);
-        archive.append_link(&mut header, name, dir.read_link_contents(path)?)?;
+        archive.append_link(&mut header, name, at.dir.read_link_contents(&at.name)?)?;
     } else if found.is_file() {
         // A file that grows meanwhile is cut, one that shrinks is an error: the header has its size already.
-        let file = dir.open(path)?;
+        let file = at.open_file()?;
         let size = file.metadata()?.len();
         header.set_entry_type(tar::EntryType::Regular);
         header.set_size(size);
@@ -263,12 +248,12 @@ fn mode_of(found: &cap_std::fs::Metadata) -> u32 {
     if found.is_dir() { 0o755 } else { 0o644 }
 }
 
-fn unpack(preopens: &[Preopen], folder: &str, stdin: &mut dyn Read) -> io::Result<()> {
-    let (dir, base, read_only) = locate(preopens, folder)?;
-    if read_only {
+fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()> {
+    let (base, found) = (guest_path(mounts, folder), locate(mounts, folder)?);
+    if found.read_only {
         return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, format!("{folder}: read-only file system")));
     }
-    if !dir.metadata(&base)?.is_dir() {
+    if !found.metadata()?.is_dir() {
         return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{folder}: not a directory")));
     }
     let left = Cell::new(HEADERS_MAX);
@@ -286,7 +271,7 @@ fn unpack(preopens: &[Preopen], folder: &str, stdin: &mut dyn Read) -> io::Resul
         if path.components().count() > DEPTH_MAX {
             return Err(named(io::Error::other("the name is too deep")));
         }
-        place(&dir, &path, &mut entry).map_err(named)?;
+        place(mounts, &path, &mut entry).map_err(named)?;
         left.set(HEADERS_MAX);
     }
     Ok(())
@@ -307,12 +292,21 @@ impl Read for Rationed<'_> {
     }
 }
 
-fn place<R: Read>(dir: &Dir, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::Result<()> {
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        dir.create_dir_all(parent)?;
+fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::Result<()> {
+    if entry.header().entry_type() == tar::EntryType::Directory {
+        return mounts.locate(path, Access::CreateFolders).map(drop);
+    }
+    mounts.locate(path.parent().unwrap_or(path), Access::CreateFolders)?;
+    let Location { dir, name, read_only } = mounts.locate(path, Access::NoFollow)?;
+    if read_only {
+        return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+    }
+    let (dir, guest, path) = (&dir, path, Path::new(&name));
+    if dir.symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
+        // The link may be on the way to a protected path.
+        mounts.locate(guest, Access::Move)?;
     }
     match entry.header().entry_type() {
-        tar::EntryType::Directory => dir.create_dir_all(path),
         tar::EntryType::Regular | tar::EntryType::Continuous => {
             // The existing entry may be a link: the file takes its place.
             if dir.symlink_metadata(path).is_ok_and(|found| !found.is_dir()) {
@@ -363,16 +357,21 @@ mod tests {
         text.split(' ').map(str::to_owned).collect()
     }
 
-    fn volume(read_only: bool) -> (tempfile::TempDir, Vec<Preopen>) {
+    fn volume(read_only: bool) -> (tempfile::TempDir, Mounts) {
         let dir = tempfile::tempdir().unwrap();
-        let preopens = vec![Preopen { folder: dir.path().to_owned().into(), guest: "/data".into(), read_only }];
-        (dir, preopens)
+        let mut mounts = Mounts::default();
+        mounts.preopens.push(crate::surroundings::Preopen {
+            folder: dir.path().to_owned().into(),
+            guest: "/data".into(),
+            read_only,
+        });
+        (dir, mounts)
     }
 
-    fn run(preopens: &[Preopen], text: &str, mut stdin: &[u8]) -> (i32, Vec<u8>, String) {
+    fn run(mounts: &Mounts, text: &str, mut stdin: &[u8]) -> (i32, Vec<u8>, String) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let tool = Tool::of(&command(text)).unwrap().unwrap();
-        let code = tool.run(preopens, &mut stdin, &mut out, &mut err);
+        let code = tool.run(mounts, &mut stdin, &mut out, &mut err);
         (code, out, String::from_utf8(err).unwrap())
     }
 
@@ -390,26 +389,26 @@ mod tests {
 
     #[test]
     fn a_folder_goes_out_and_comes_back_the_same() {
-        let (from, preopens) = volume(false);
+        let (from, mounts) = volume(false);
         std::fs::create_dir(from.path().join("site")).unwrap();
         std::fs::write(from.path().join("site/index.html"), "hello").unwrap();
-        let (code, archive, _) = run(&preopens, "tar cf - /data/site", b"");
+        let (code, archive, _) = run(&mounts, "tar cf - /data/site", b"");
         assert_eq!(code, 0);
-        let (to, preopens) = volume(false);
-        let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive);
+        let (to, mounts) = volume(false);
+        let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive);
         assert_eq!((code, err.as_str()), (0, ""));
         assert_eq!(std::fs::read_to_string(to.path().join("data/site/index.html")).unwrap(), "hello");
     }
 
     #[test]
     fn no_link_and_no_name_leads_out_of_a_volume() {
-        let (dir, preopens) = volume(false);
+        let (dir, mounts) = volume(false);
         std::os::unix::fs::symlink("/etc", dir.path().join("out")).unwrap();
-        let (code, _, err) = run(&preopens, "tar cf - /data/out/passwd", b"");
+        let (code, _, err) = run(&mounts, "tar cf - /data/out/passwd", b"");
         assert_eq!(code, TAR_FAILED, "{err}");
-        let (code, ..) = run(&preopens, "test -e /data/out/passwd", b"");
+        let (code, ..) = run(&mounts, "test -e /data/out/passwd", b"");
         assert_eq!(code, 1);
-        let (code, out, err) = run(&preopens, "tar cf - /etc/passwd", b"");
+        let (code, out, err) = run(&mounts, "tar cf - /etc/passwd", b"");
         assert_eq!((code, err.contains("not in a volume")), (TAR_FAILED, true));
         assert!(out.is_empty(), "an archive with an end would count as whole");
         for name in ["../escaped", "out/escaped"] {
@@ -421,7 +420,7 @@ mod tests {
             header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
             header.set_cksum();
             archive.append(&header, &b"x"[..]).unwrap();
-            let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive.into_inner().unwrap());
             assert_eq!(code, TAR_FAILED, "{name}: {err}");
         }
         assert!(!Path::new("/etc/escaped").exists());
@@ -429,40 +428,40 @@ mod tests {
 
     #[test]
     fn a_name_of_too_many_levels_or_bytes_is_refused() {
-        let (_dir, preopens) = volume(false);
+        let (_dir, mounts) = volume(false);
         let (deep, long) = (["a"; DEPTH_MAX + 1].join("/"), "a".repeat(HEADERS_MAX as usize));
         for (name, why) in [(deep, "too deep"), (long, "the headers of a member are too long")] {
             let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
             header.set_size(0);
             header.set_mode(0o644);
             archive.append_data(&mut header, name, io::empty()).unwrap();
-            let (code, _, err) = run(&preopens, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive.into_inner().unwrap());
             assert_eq!((code, err.contains(why)), (TAR_FAILED, true), "{why}");
         }
     }
 
     #[test]
     fn ls_and_cat_show_the_files_of_the_working_directory_and_follow_no_link_out() {
-        let (dir, preopens) = volume(false);
+        let (dir, mounts) = volume(false);
         for name in ["note", ".hidden"] {
             std::fs::write(dir.path().join(name), "hello").unwrap();
         }
         std::os::unix::fs::symlink("/etc", dir.path().join("out")).unwrap();
-        let shown = |text| String::from_utf8(run(&preopens, text, b"").1).unwrap();
+        let shown = |text| String::from_utf8(run(&mounts, text, b"").1).unwrap();
         assert_eq!(shown("ls"), "note\nout\n");
         assert_eq!(shown("ls -a /data"), ".hidden\nnote\nout\n");
         assert!(shown("ls -l note").starts_with("-rw-") && shown("ls -l note").ends_with(" 5 note\n"));
         assert_eq!(shown("cat note /data/.hidden"), "hellohello");
         for text in ["ls out", "cat out/passwd", "cat missing"] {
-            let (code, out, _) = run(&preopens, text, b"");
+            let (code, out, _) = run(&mounts, text, b"");
             assert_eq!((code, out.len()), (1, 0), "{text}");
         }
     }
 
     #[test]
     fn a_read_only_volume_takes_nothing() {
-        let (_dir, preopens) = volume(true);
-        let (code, _, err) = run(&preopens, "tar -xmf - -C /data", b"");
+        let (_dir, mounts) = volume(true);
+        let (code, _, err) = run(&mounts, "tar -xmf - -C /data", b"");
         assert_eq!((code, err.contains("read-only file system")), (TAR_FAILED, true));
     }
 }

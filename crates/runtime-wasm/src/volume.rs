@@ -1,23 +1,27 @@
 //! Volumes and the other files of a pod: folders below the pod's own, opened for guests as preopens.
 //!
-//! WASI gives guests folders, never single files. What Kubernetes mounts as a file (a `subPath` of a ConfigMap, the
-//! termination message) is put into the container's private root. Where a volume hides that place, or the root is read-only,
-//! the file gets a folder of its own, which the guest sees as the file's parent.
+//! WASI gives guests folders, never single files. [`Mounts`] leads a guest from a file's mount point to the file in its volume.
+//! The termination message is in the container's private root. Where the root is read-only, it gets a folder of its own.
 
+mod mounts;
 mod root;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use cap_std::ambient_authority;
-use cap_std::fs::Dir;
+use cap_std::fs::{Dir, OpenOptions};
+use coracle_guest_contract::absolute;
 use coracle_images::files;
 use coracle_node::runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
 
+use self::mounts::MountedFile;
+pub(crate) use self::mounts::{Access, Location, Mounts, PATH_MAX};
 use self::root::Root;
+use crate::open_files::{OpenFiles, Permit};
 use crate::surroundings::Preopen;
 
 /// The most of a termination message that is read: Kubernetes' own bound.
@@ -27,17 +31,34 @@ pub(crate) const TERMINATION_MESSAGE_MAX: u64 = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct PodDir(pub(crate) PathBuf);
 
+/// What a pod has of the node's files, outside of its own folder.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeFiles {
+    /// Its volumes of type `hostPath`, by name: the path, and the paths to hide.
+    host_paths: BTreeMap<String, (PathBuf, Vec<PathBuf>)>,
+    pub(crate) open: OpenFiles,
+}
+
+impl NodeFiles {
+    /// Takes note of a volume, if it is a path of the node.
+    pub(crate) fn note(&mut self, volume: &str, source: &VolumeSource) {
+        if let VolumeSource::HostPath { path, protected, .. } = source {
+            self.host_paths.insert(volume.to_owned(), (path.into(), protected.clone()));
+        }
+    }
+}
+
 /// The files of a container.
 #[derive(Debug)]
 pub(crate) struct Prepared {
-    pub(crate) preopens: Vec<Preopen>,
+    pub(crate) mounts: Arc<Mounts>,
     pub(crate) termination_message: PlacedFile,
 }
 
-/// A file in a folder that guests see.
+/// A file at a guest's absolute path.
 #[derive(Clone, Debug)]
 pub(crate) struct PlacedFile {
-    folder: Folder,
+    mounts: Arc<Mounts>,
     path: PathBuf,
 }
 
@@ -47,26 +68,32 @@ pub(crate) struct Folder {
     /// Where it is.
     pub(crate) host: PathBuf,
     /// Holds the folder open if a guest could replace it. `host` then leads to the opened folder.
-    held: Option<Arc<Dir>>,
+    held: Option<Arc<(Dir, Permit)>>,
+    /// The descriptor that the container's running components have of it.
+    pub(crate) in_use: Arc<Mutex<Weak<fs::File>>>,
 }
 
 impl From<PathBuf> for Folder {
     /// A folder whose name no guest can change.
     fn from(host: PathBuf) -> Self {
-        Self { host, held: None }
+        Self { host, held: None, in_use: Arc::default() }
     }
 }
 
 impl Folder {
     /// A folder inside a volume, where guests control the names.
-    fn inside(dir: Dir, path: &Path) -> Self {
-        Self { host: path_of_open(&dir, path), held: Some(Arc::new(dir)) }
+    fn inside(dir: Dir, path: &Path, open: &OpenFiles) -> io::Result<Self> {
+        Ok(Self {
+            host: path_of_open(&dir, path),
+            held: Some(Arc::new((dir, open.acquire()?))),
+            in_use: Arc::default(),
+        })
     }
 
     /// Opens the folder so that no link leads out of it.
     pub(crate) fn open(&self) -> io::Result<Dir> {
         match &self.held {
-            Some(dir) => dir.try_clone(),
+            Some(held) => held.0.try_clone(),
             None => Dir::open_ambient_dir(&self.host, ambient_authority()),
         }
     }
@@ -89,10 +116,7 @@ impl PodDir {
             VolumeSource::EmptyDir { size_limit: _, in_memory: _ } => {
                 fs::create_dir_all(self.scratch().join(name)).map_err(|error| error.to_string())
             }
-            VolumeSource::HostPath { path, expects } => {
-                fs::create_dir_all(self.scratch()).map_err(|error| error.to_string())?;
-                link(host_folder(Path::new(path), expects)?, &self.scratch().join(name))
-            }
+            VolumeSource::HostPath { path, expects, protected } => host_path(Path::new(path), expects, protected),
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
             VolumeSource::Image { .. } => Err("an image volume takes a registry".to_owned()),
         }
@@ -114,49 +138,47 @@ impl PodDir {
     }
 
     /// Finds or makes everything that a container mounts.
-    pub(crate) fn prepare(&self, spec: &ContainerSpec) -> Result<Prepared, String> {
+    pub(crate) fn prepare(&self, spec: &ContainerSpec, node: &NodeFiles) -> Result<Prepared, String> {
         let own = self.container(spec, spec.id.instance)?;
         // Each start has a new root. After a restart of the node, the same instance's folder may exist, with a guest's links in it.
         for old in [&self.container(spec, spec.id.instance.wrapping_sub(1))?, &own] {
             files::remove_dir(old).map_err(|error| format!("remove the container's old files: {error}"))?;
         }
         files::create_private_dir(&own).map_err(|error| format!("make the container's folder: {error}"))?;
-        let mut preopens: Vec<Preopen> = Vec::new();
         let own = fs::canonicalize(&own).map_err(|error| format!("find the container's folder: {error}"))?;
-        let mut single_files = Vec::new();
-        for mount in &spec.mounts {
-            match self.mounted(mount)? {
-                Mounted::Dir { folder, is_given } => {
-                    let read_only = mount.read_only || is_given;
-                    preopens.push(Preopen { folder, guest: mount.path.clone(), read_only });
-                }
+        let (mut mounts, mut single_files) = (Mounts::default(), Vec::new());
+        for (_, protected) in spec.mounts.iter().filter_map(|mount| node.host_paths.get(&mount.volume)) {
+            mounts.protect(protected);
+        }
+        for (number, mount) in spec.mounts.iter().enumerate() {
+            match self.mounted(mount, &mounts, node, &own.join(format!("copy-{number}")))? {
+                Mounted::Dir(preopen) => mounts.preopens.push(preopen),
                 Mounted::File(file) => single_files.push((file, &mount.path)),
             }
         }
-        let mut made = Made { root: Root::create(own.join("root"), spec, &preopens)?, own, dirs: BTreeMap::new() };
-        for (file, path) in single_files {
-            let target = made.place(&preopens, path)?;
-            copy(file, &target.folder.host.join(&target.path)).map_err(|error| format!("mount {path}: {error}"))?;
-        }
-        let termination_message = if let Some(file) = mounted_above(&preopens, &spec.termination_message_path) {
-            file
-        } else {
-            let file = made.place(&preopens, &spec.termination_message_path)?;
-            fs::write(file.folder.host.join(&file.path), b"")
-                .map_err(|error| format!("make the termination message: {error}"))?;
-            file
-        };
-        for (guest, host) in made.dirs {
-            if preopens.iter().any(|preopen| preopen.guest.trim_end_matches('/') == guest.trim_end_matches('/')) {
-                return Err(format!("cannot put a file into {guest}, where a volume is mounted"));
+        let root = Root::create(own.join("root"), spec, &mounts.preopens)?;
+        let message = PathBuf::from(absolute(&spec.termination_message_path));
+        if mounts.innermost(&message).is_none() {
+            let parent = message.parent().unwrap_or(&message).to_string_lossy();
+            let mut folder = root.folder(&parent)?;
+            if root.preopen().read_only && parent != "/" {
+                folder = own.join("message");
+                fs::create_dir(&folder).map_err(|error| format!("make {parent}: {error}"))?;
+                mounts.preopens.push(Preopen { folder: folder.clone().into(), guest: parent.into(), read_only: false });
             }
-            preopens.push(Preopen { folder: host.into(), guest, read_only: false });
+            fs::write(folder.join(message.file_name().unwrap_or_default()), b"")
+                .map_err(|error| format!("make the termination message: {error}"))?;
         }
-        if innermost(&preopens, "/").is_none() {
-            preopens.push(made.root.preopen());
+        if mounts.innermost(Path::new("/")).is_none() {
+            mounts.preopens.push(root.preopen());
         }
-        root::start_in(&mut preopens, spec.working_dir.as_deref().unwrap_or("/"))?;
-        Ok(Prepared { preopens, termination_message })
+        for (file, path) in single_files {
+            let at = mount_point(&mut mounts, &root, Path::new(&absolute(path)));
+            at.and_then(|at| mounts.mount_file(at, file)).map_err(|error| format!("mount {path}: {error}"))?;
+        }
+        root::start_in(&mut mounts, spec.working_dir.as_deref().unwrap_or("/"), &node.open)?;
+        let mounts = Arc::new(mounts);
+        Ok(Prepared { termination_message: PlacedFile { mounts: Arc::clone(&mounts), path: message }, mounts })
     }
 
     /// The pod's disk usage, without the files that the cluster gave it.
@@ -175,38 +197,67 @@ impl PodDir {
         used
     }
 
-    fn mounted(&self, mount: &Mount) -> Result<Mounted, String> {
+    /// The folder or the file of a mount. `copy` is a new folder for a file from the cluster.
+    fn mounted(&self, mount: &Mount, mounts: &Mounts, node: &NodeFiles, copy: &Path) -> Result<Mounted, String> {
         let name = one_component(&mount.volume)?;
-        let found = [(self.given(), true), (self.scratch(), false)].map(|(dir, is_given)| (dir.join(name), is_given));
-        let (root, is_given) = found
-            .into_iter()
-            .find(|(dir, _)| dir.is_dir())
-            .ok_or_else(|| format!("volume {:?} is not there", mount.volume))?;
-        let root = Folder::from(root);
-        let Some(sub_path) = mount.sub_path.as_deref().filter(|path| !path.is_empty()) else {
-            return Ok(Mounted::Dir { folder: root, is_given });
+        let sub_path = mount.sub_path.as_deref().filter(|path| !path.is_empty());
+        let failed = |error: io::Error| match sub_path {
+            Some(path) if error.raw_os_error() == Some(libc::EPERM) => {
+                format!("subPath {path:?} is outside of its volume")
+            }
+            Some(path) => format!("mount subPath {path:?}: {error}"),
+            None => format!("mount {}: {error}", mount.path),
         };
-        let path = relative(sub_path)?;
-        // Guests may have put links into the volume, and may do so at this moment: the mounted path is opened inside of it.
-        let failed = |error: io::Error| match error.kind() {
-            io::ErrorKind::PermissionDenied => format!("subPath {sub_path:?} is outside of its volume"),
-            _ => format!("mount subPath {sub_path:?}: {error}"),
+        let (root, is_given, is_exposed) = if let Some((path, protected)) = node.host_paths.get(&mount.volume) {
+            (path.clone(), false, !protected.is_empty() || !path.is_dir())
+        } else {
+            let found = [(self.given().join(name), true, false), (self.scratch().join(name), false, false)];
+            let found = found.into_iter().find(|(dir, ..)| dir.is_dir());
+            found.ok_or_else(|| format!("volume {:?} is not there", mount.volume))?
         };
-        let volume = root.open().map_err(failed)?;
-        if !volume.try_exists(path).map_err(failed)? {
-            volume.create_dir_all(path).map_err(failed)?;
+        let read_only = mount.read_only || is_given;
+        let folder = |folder| Mounted::Dir(Preopen { folder, guest: mount.path.clone(), read_only });
+        if sub_path.is_none() && !is_exposed {
+            return Ok(folder(root.into()));
         }
-        if volume.metadata(path).map_err(failed)?.is_dir() {
-            let folder = Folder::inside(volume.open_dir(path).map_err(failed)?, &root.host.join(path));
-            return Ok(Mounted::Dir { folder, is_given });
+        // Guests may have put links into the path, and may do so at this moment: the mount holds what was opened and checked.
+        let mut found = if is_exposed {
+            mounts.resolve_host_path(&root, Access::Follow)
+        } else {
+            Folder::from(root.clone()).open().map(|dir| Location { dir, name: ".".into(), read_only })
+        };
+        let path = sub_path.map(relative).transpose()?;
+        if let Some(path) = path {
+            found = found.and_then(|volume| {
+                let existing = mounts.resolve(volume.open_dir()?, false, path, Access::Follow);
+                match existing.and_then(|found| found.metadata().map(|_| found)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        mounts.resolve(volume.open_dir()?, false, path, Access::CreateFolders)
+                    }
+                    existing => existing,
+                }
+            });
         }
-        Ok(Mounted::File(volume.open(path).map_err(failed)?.into_std()))
+        let host = root.join(path.unwrap_or(Path::new("")));
+        let mounted = found.and_then(|found| {
+            if found.metadata()?.is_dir() {
+                return Folder::inside(found.open_dir()?, &host, &node.open).map(folder);
+            }
+            // As in Kubernetes, a file from the cluster keeps the contents that it had at the container's start.
+            let folder = if is_given {
+                copy_into(&found, copy)?
+            } else {
+                Folder::inside(found.dir, host.parent().unwrap_or(&host), &node.open)?
+            };
+            Ok(Mounted::File(MountedFile { folder, name: found.name, read_only }))
+        });
+        mounted.map_err(failed)
     }
 }
 
 enum Mounted {
-    Dir { folder: Folder, is_given: bool },
-    File(fs::File),
+    Dir(Preopen),
+    File(MountedFile),
 }
 
 /// A path to the opened folder, even if its original path was replaced.
@@ -223,35 +274,48 @@ fn path_of_open(_dir: &Dir, path: &Path) -> PathBuf {
     path.to_owned()
 }
 
-/// Copies a file with its mode.
-fn copy(mut from: fs::File, to: &Path) -> io::Result<()> {
-    let mut target = fs::File::create(to)?;
+/// Copies a file with its mode into a new folder.
+fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
+    fs::create_dir(folder)?;
+    let (mut from, mut target) = (file.open_file()?.into_std(), fs::File::create(folder.join(&file.name))?);
     io::copy(&mut from, &mut target)?;
-    target.set_permissions(from.metadata()?.permissions())
+    target.set_permissions(from.metadata()?.permissions())?;
+    Ok(folder.to_owned().into())
 }
 
-/// Folders made for single files of a container, by where the guest sees them.
-struct Made {
-    own: PathBuf,
-    root: Root,
-    dirs: BTreeMap<String, PathBuf>,
-}
-
-impl Made {
-    /// Where to put the file that the guest is to see at a path.
-    fn place(&mut self, mounts: &[Preopen], guest_path: &str) -> Result<PlacedFile, String> {
-        let path = Path::new(guest_path);
-        let name = path.file_name().ok_or_else(|| format!("{guest_path:?} is no path of a file"))?;
-        let parent = path.parent().map_or_else(|| "/".to_owned(), |parent| parent.to_string_lossy().into_owned());
-        let (root, inside) = (self.root.preopen(), self.root.folder(&parent)?);
-        if innermost(mounts, &parent).is_none() && (!root.read_only || parent == "/") {
-            return Ok(PlacedFile { folder: root.folder, path: inside.join(name) });
-        }
-        let next = self.own.join(self.dirs.len().to_string());
-        let dir = self.dirs.entry(parent).or_insert(next);
-        files::create_private_dir(dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
-        Ok(PlacedFile { folder: dir.clone().into(), path: name.into() })
+/// The mount point of a file. As under a kubelet it is an empty file, so that a listing shows it. A read-only volume gets none.
+fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Location> {
+    let (parent, name) =
+        path.parent().zip(path.file_name()).ok_or_else(|| io::Error::other("it is no path of a file"))?;
+    let own = root.preopen().folder.host;
+    let is_in_root = mounts.innermost(parent).is_some_and(|(above, _)| above.folder.host == own);
+    let in_root = || root.folder(&parent.to_string_lossy()).map(Folder::from).map_err(io::Error::other);
+    if is_in_root {
+        in_root()?;
     }
+    let (dir, read_only) = match mounts.locate(parent, Access::CreateFolders) {
+        Ok(folder) => (folder.dir, folder.read_only && !is_in_root),
+        // A read-only volume lacks the folder, so the root's folder of that name covers the place.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let folder = in_root()?;
+            let dir = folder.open()?;
+            mounts.preopens.push(Preopen { folder, guest: parent.to_string_lossy().into(), read_only: true });
+            (dir, false)
+        }
+        Err(error) => return Err(error),
+    };
+    // The name itself may be a protected one.
+    mounts.resolve(dir.try_clone()?, read_only, name.as_ref(), Access::NoFollow)?;
+    let point = Location { dir, name: name.to_owned(), read_only };
+    match point.metadata() {
+        Ok(found) if found.is_dir() => return Err(io::ErrorKind::IsADirectory.into()),
+        Err(_) if !read_only => match point.dir.open_with(name, OpenOptions::new().write(true).create_new(true)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        },
+        _ => {}
+    }
+    Ok(point)
 }
 
 /// The disk usage of each entry of a folder.
@@ -285,27 +349,11 @@ fn on_disk(found: &fs::Metadata) -> u64 {
     found.len()
 }
 
-/// The innermost folder that holds a guest's path, and the rest of the path.
-pub(crate) fn innermost<'a>(preopens: &'a [Preopen], guest_path: &'a str) -> Option<(&'a Preopen, &'a Path)> {
-    let above =
-        preopens.iter().filter_map(|preopen| Some((preopen, Path::new(guest_path).strip_prefix(&preopen.guest).ok()?)));
-    above.max_by_key(|(preopen, _)| preopen.guest.len())
-}
-
-/// Where a guest's path is, if it is in a mount.
-fn mounted_above(preopens: &[Preopen], guest_path: &str) -> Option<PlacedFile> {
-    let (mount, rest) = innermost(preopens, guest_path)?;
-    Some(PlacedFile { folder: mount.folder.clone(), path: relative(rest.to_str()?).ok()?.to_owned() })
-}
-
 /// Reads a container's termination message. A guest may have put anything in its place: only a file inside of the folder is read.
 pub(crate) fn termination_message(file: &PlacedFile) -> Option<String> {
-    let dir = file.folder.open().ok()?;
-    if !dir.symlink_metadata(&file.path).ok()?.is_file() {
-        return None;
-    }
+    let file = file.mounts.locate(&file.path, Access::NoFollow).and_then(|found| found.open_file()).ok()?;
     let mut bytes = Vec::new();
-    dir.open(&file.path).ok()?.take(TERMINATION_MESSAGE_MAX).read_to_end(&mut bytes).ok()?;
+    file.take(TERMINATION_MESSAGE_MAX).read_to_end(&mut bytes).ok()?;
     (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -347,31 +395,37 @@ fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// A folder of the node, as `hostPath.type` has it: guests see folders, never single files.
-fn host_folder<'a>(path: &'a Path, expects: &str) -> Result<&'a Path, String> {
+/// The kubelet's checks of `hostPath.type`. The runtime neither measures such a volume nor removes it with the pod.
+fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), String> {
     let shown = path.display();
-    if !matches!(expects, "" | "Directory" | "DirectoryOrCreate") {
-        return Err(format!(
-            "hostPath of type {expects}: WebAssembly sees folders of the node, and no single file as {shown}"
-        ));
+    let (is_folder, creates) = match expects {
+        "" => (None, true),
+        "Directory" | "DirectoryOrCreate" => (Some(true), expects.ends_with("OrCreate")),
+        "File" | "FileOrCreate" => (Some(false), expects.ends_with("OrCreate")),
+        _ => return Err(format!("hostPath of type {expects}: WebAssembly sees only files and folders, not {shown}")),
+    };
+    let mut mounts = Mounts::default();
+    mounts.protect(protected);
+    let look = |access| mounts.resolve_host_path(path, access);
+    let found = match look(Access::Follow).and_then(|found| found.metadata()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && creates && is_folder == Some(false) => {
+            look(Access::Follow)
+                .and_then(|at| at.dir.open_with(at.name, OpenOptions::new().write(true).create_new(true))?.metadata())
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound && creates => {
+            look(Access::CreateFolders).and_then(|made| made.metadata())
+        }
+        found => found,
+    };
+    match (found, is_folder) {
+        (Ok(found), Some(true) | None) if found.is_dir() => Ok(()),
+        (Ok(found), Some(false) | None) if found.is_file() => Ok(()),
+        (Err(error), _) if creates || error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("hostPath {shown}: {error}"))
+        }
+        (_, Some(false)) => Err(format!("hostPath type check failed: {shown} is not a file")),
+        _ => Err(format!("hostPath type check failed: {shown} is not a directory")),
     }
-    if expects != "Directory" && !path.exists() {
-        fs::create_dir_all(path).map_err(|error| format!("make {shown}: {error}"))?;
-    }
-    if path.is_dir() { Ok(path) } else { Err(format!("hostPath type check failed: {shown} is not a directory")) }
-}
-
-/// Links a volume to an outside folder, which the runtime neither measures nor removes with the pod.
-fn link(folder: &Path, volume: &Path) -> Result<(), String> {
-    if fs::read_link(volume).is_ok_and(|before| before == folder) {
-        return Ok(());
-    }
-    let _ = fs::remove_file(volume);
-    #[cfg(unix)]
-    let linked = std::os::unix::fs::symlink(folder, volume);
-    #[cfg(not(unix))]
-    let linked: io::Result<()> = Err(io::ErrorKind::Unsupported.into());
-    linked.map_err(|error| format!("link {}: {error}", volume.display()))
 }
 
 /// A name that is one part of a path.

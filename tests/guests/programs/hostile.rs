@@ -3,6 +3,9 @@
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
 
+#[path = "../../../crates/runtime-wasm/tests/programs/steps.rs"]
+mod steps;
+
 unsafe extern "C" {
     /// The standard library makes no links on WASI; the C library does.
     fn symlink(target: *const c_char, path: *const c_char) -> c_int;
@@ -21,7 +24,8 @@ fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words[0].as_str() {
         "escape" => escape(),
-        "swap" => swap(words[1].parse().unwrap()),
+        "swap" => swap(words[1].parse().unwrap(), words.get(2).map_or(UP, String::as_str)),
+        "steps" => steps::run(&words[1..]),
         "look" => look(words[1].parse().unwrap()),
         "wait" => drop(fs::read("/data/pipe")),
         "open" => open(words.get(1).map_or(100, |often| often.parse().unwrap())),
@@ -54,10 +58,10 @@ fn escape() {
 }
 
 /// Puts a folder and a link that leads out in each other's place, again and again.
-fn swap(rounds: u32) {
+fn swap(rounds: u32, outside: &str) {
     fs::create_dir_all("/data/inside").unwrap();
     fs::write("/data/inside/secret", "inside").unwrap();
-    link(UP, "/data/outside");
+    link(outside, "/data/outside");
     println!("it begins");
     for _ in 0..rounds {
         let _ = fs::rename("/data/inside", "/data/spot");

@@ -201,6 +201,9 @@ async fn start(
             builder = builder.key_dir(folder);
         }
     }
+    for path in credential_paths(up) {
+        builder = builder.protect(path);
+    }
     if let Some(socket) = docker_socket(&up.docker) {
         say_without_docker(&up.docker, &socket);
         builder = builder.docker(socket);
@@ -257,6 +260,15 @@ async fn start(
             }
         }
     }
+}
+
+/// Where this user's clusters keep credentials, besides this cluster's data directory.
+fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
+    // A container's mask of a single file ends when a program replaces that file, so kubectl's own folder is hidden whole.
+    let widened =
+        |file: PathBuf| file.parent().filter(|folder| folder.ends_with(".kube")).map_or(file.clone(), Path::to_owned);
+    let kubeconfigs = [up.which.kubeconfig.as_deref(), None].map(|named| kubeconfig::path(named).ok().map(widened));
+    kubeconfigs.into_iter().chain([connection::default_data_dir().ok(), connection::key_dir()]).flatten()
 }
 
 /// Where the Docker Engine is looked for, if it is.

@@ -200,7 +200,8 @@ impl Guests {
         for mount in &mut spec.mounts {
             let volume = docker.volume_of(&sandbox, &mount.volume).await?;
             mount.read_only |= volume.read_only;
-            let source = VolumeSource::HostPath { path: text_of(volume.path)?, expects: "Directory".into() };
+            let (expects, protected) = (volume.expects, volume.protected);
+            let source = VolumeSource::HostPath { path: text_of(volume.path)?, expects, protected };
             wasm.command(RuntimeCommand::WriteVolume { pod: uid.clone(), volume: mount.volume.clone(), source });
         }
         Ok(())

@@ -78,6 +78,9 @@ pub(super) fn beside_wasm(
     let docker = DockerRuntime::new(docker, part(RuntimeKind::Container))
         .map_err(|source| Error::new(ErrorKind::Runtime, "the container runtime cannot be started").because(source))?;
     making.process.images.set_docker(&config.name, Arc::clone(&docker));
+    if making.folder.is_none() {
+        config.protected_paths.push(docker.state_dir().to_owned());
+    }
     config.runtimes.insert(RuntimeKind::Container, RuntimeInfo::docker());
     config.resolver = machine_resolver();
     config.processes_max = Some(PROCESSES_MAX);

@@ -15,7 +15,7 @@ use super::supplies::{self, Meter};
 use crate::member::{Member, Site};
 use crate::node::{Carrier, Host, Joining, Keeper, News};
 use crate::process::Process;
-use crate::{ClusterClock, Error, images};
+use crate::{ClusterClock, Error, ErrorKind, images};
 
 /// A node's capacity under virtual time.
 const VIRTUAL_CAPACITY: Capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
@@ -70,6 +70,7 @@ pub(super) async fn join(
         process: Arc::downgrade(process),
     });
     let folder = directory.as_ref().map(DataDirectory::path);
+    protect(site, folder, &mut config)?;
     if options.clock == ClusterClock::System {
         let (process, node, guests) = (Arc::clone(process), config.name.clone(), Arc::clone(&memory));
         let meter = Meter { process, node, folder: folder.map_or_else(std::env::temp_dir, Path::to_owned), guests };
@@ -86,6 +87,19 @@ pub(super) async fn join(
     config.checkpoints = keeper.is_some();
     let agent = NodeAgent::new(config.clone(), checkpoint, process.fork_rng());
     Ok(Joining { name: config.name, agent, runtime: Carrier::Real(runtime), keeper })
+}
+
+/// Names the paths that no pod may mount. All members of the process share the data directory, and `folder` is this member's part.
+fn protect(site: &Site, folder: Option<&Path>, config: &mut NodeConfig) -> Result<(), Error> {
+    let absolute = |path: &Path| {
+        let failed = |source| Error::new(ErrorKind::Invalid, format!("cannot find {}", path.display())).because(source);
+        std::path::absolute(path).map_err(failed)
+    };
+    let of_data = site.directory.iter().flat_map(|directory| [directory.path(), directory.sealer().path()]);
+    let named = site.settings.key_dir.iter().chain(&site.settings.protected_paths).map(AsRef::as_ref);
+    config.protected_paths = of_data.chain(named).map(absolute).collect::<Result<_, _>>()?;
+    config.volumes_dir = folder.map(|folder| absolute(&folder.join(crate::volumes::VOLUMES))).transpose()?;
+    Ok(())
 }
 
 /// The inputs for creating a node's runtimes.
@@ -111,12 +125,16 @@ impl Making<'_> {
     }
 
     /// Starts the runtime for WebAssembly.
-    pub(super) fn wasm(&self, config: &NodeConfig, host: Arc<dyn RuntimeHost>) -> Result<Arc<WasmRuntime>, Error> {
+    pub(super) fn wasm(&self, config: &mut NodeConfig, host: Arc<dyn RuntimeHost>) -> Result<Arc<WasmRuntime>, Error> {
         let (options, pods) = (&self.site.settings, config.capacity.pods);
         let (builtin, registries) = (options.images.clone(), options.registries.0.clone());
         let (placement, memory) = (self.placement.clone(), Arc::clone(&self.memory));
         let wasm = images::start_wasm(self.folder, pods, placement, memory, builtin, registries, host)?;
         self.process.images.set(&config.name, Arc::clone(&wasm), &options.images);
+        if self.folder.is_none() {
+            // The temporary folder has the pods' Secrets.
+            config.protected_paths.push(wasm.state_dir().to_owned());
+        }
         Ok(wasm)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use coracle_api::Uid;
@@ -153,6 +154,9 @@ pub enum VolumeSource {
         path: String,
         /// `hostPath.type`: the kind of file to expect or create; empty: no check.
         expects: String,
+        /// The node's absolute paths that the volume must not show. The runtime refuses a mount of one or of a path below it, and
+        /// hides those below the mount. Empty for a claim's folder that the node itself made.
+        protected: Vec<PathBuf>,
     },
     /// Exactly these files, replaced as a whole whenever the command is given again.
     Files(Vec<VolumeFile>),

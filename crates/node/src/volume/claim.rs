@@ -71,7 +71,11 @@ pub(super) fn source(
     if spec["volumeMode"] == "Block" || !spec["mountOptions"][0].is_null() {
         return Err("this node supports neither volumeMode: Block nor mountOptions".into());
     }
-    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned() })
+    // A client may edit the annotation and choose any path, so only this volume's own folder is exempt.
+    let own = config.volumes_dir.as_ref().zip(volume["metadata"]["name"].as_str()).map(|(dir, name)| dir.join(name));
+    let is_own = storage::local_node(&volume).is_some() && own.is_some_and(|own| own.as_os_str() == path);
+    let protected = if is_own { Vec::new() } else { config.protected_paths.clone() };
+    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned(), protected })
 }
 
 fn bound_volume(pod: &PodView, name: &str, objects: &Objects) -> Result<Value, String> {

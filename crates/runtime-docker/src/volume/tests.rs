@@ -99,7 +99,7 @@ fn a_container_finds_its_hosts_its_resolver_and_a_place_for_its_last_words() {
     let paths: Vec<&str> = mounted
         .iter()
         .map(|mounted| match mounted {
-            Mounted::Path { path, .. } | Mounted::Volume { path, .. } => path.as_str(),
+            Mounted::Path { path, .. } | Mounted::Volume { path, .. } | Mounted::Empty { path } => path.as_str(),
         })
         .collect();
     assert_eq!(paths, ["/etc/hosts", "/etc/resolv.conf", "/dev/termination-log"]);
@@ -154,4 +154,40 @@ fn a_link_in_an_image_does_not_mount_files_of_the_node() {
     let volume = tempfile::tempdir().unwrap();
     symlink("/etc", volume.path().join("link")).unwrap();
     assert_eq!(given_file(volume.path(), "link").unwrap_err(), "subPath \"link\" is outside of its volume");
+}
+
+/// The further mounts of a container that mounts a path below `home` at `/mnt`. The node protects `a/data` and `config` there.
+fn masks(home: &Path, path: &str, mount: Mount) -> Result<Vec<String>, String> {
+    let protected = ["a/data", "a/data/key", "config", "missing"].map(|name| home.join(name)).into();
+    let host = HostPath { path: home.join(path), expects: String::new(), protected };
+    let spec = ContainerSpec { mounts: vec![mount], ..spec() };
+    let masks = protected::masks(&spec, &mut [("host".to_owned(), Place::Host(host))].into(), false)?;
+    let shown = |mask| match mask {
+        Mounted::Path { host, path, .. } => format!("{path}={}", host.strip_prefix(home).unwrap_or(&host).display()),
+        Mounted::Empty { path } | Mounted::Volume { path, .. } => path,
+    };
+    Ok(masks.into_iter().map(shown).collect())
+}
+
+#[test]
+fn a_protected_path_is_refused_under_any_name_and_covered_below_a_mount() {
+    let folder = tempfile::tempdir().unwrap();
+    let home = folder.path().canonicalize().unwrap();
+    fs::create_dir_all(home.join("a/data/key")).unwrap();
+    fs::write(home.join("config"), "").unwrap();
+    symlink(home.join("a/data"), home.join("link")).unwrap();
+    let through_proc = format!("/proc/self/root{}/config", home.display());
+    let refused =
+        [("a/data", None), ("link/new", None), ("a", Some("data")), ("", Some("link")), (&through_proc, None)];
+    for (path, sub_path) in refused {
+        let error = masks(&home, path, mount("host", sub_path)).unwrap_err();
+        assert!(error.contains("the node hides its data"), "{path}: {error}");
+    }
+    assert_eq!(masks(&home, "", mount("host", None)).unwrap(), ["/mnt/a=a", "/mnt/a/data", "/mnt/config=/dev/null"]);
+    assert_eq!(masks(&home, "", mount("host", Some("a"))).unwrap(), ["/mnt/data"]);
+    assert!(masks(&home, "a/other", mount("host", None)).unwrap().is_empty());
+    assert!(masks(&home, "/", mount("host", None)).unwrap().contains(&"/mnt/proc".to_owned()));
+    assert!(masks(&home, "/proc/1", mount("host", None)).unwrap_err().contains("hostPID"));
+    let shared = Mount { propagation: Propagation::Bidirectional, ..mount("host", None) };
+    assert!(masks(&home, "a", shared).unwrap_err().contains("Bidirectional"));
 }

@@ -67,6 +67,10 @@ pub(super) fn link(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
             })
         },
     )?;
+    // `EPERM` is Linux's answer on a file system without links.
+    let refused = || u32::from(Errno::PERM.0);
+    linker.func_wrap(MODULE, "path_symlink", move |_: u32, _: u32, _: u32, _: u32, _: u32| refused())?;
+    linker.func_wrap(MODULE, "path_link", move |_: u32, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32| refused())?;
     changes(linker)
 }
 

@@ -47,8 +47,13 @@ impl Lookup {
         let state = if let Ok(address) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
             State::Found(Ok(vec![address.to_canonical()].into_iter()))
         } else {
+            // The node may ask its own resolver over a socket.
+            let descriptor = net.pod.files.acquire().map_err(|_| LookupFault::TooMany)?;
             let resolving = net.host.resolve(&net.uid, name);
-            State::Asking(net.io.spawn(async move { resolving.await.map_err(|_| LookupFault::Unresolvable) }))
+            State::Asking(net.io.spawn(async move {
+                let _descriptor = descriptor;
+                resolving.await.map_err(|_| LookupFault::Unresolvable)
+            }))
         };
         Ok(Self { state, _permit: permit })
     }

@@ -302,7 +302,7 @@ impl TcpSocket {
             return self.net.io.spawn(self.net.network.connect(&*self.net.host, &self.net.uid, to, Some(at)));
         }
         let destination = Destination { host: to.ip().to_string(), port: to.port() };
-        self.net.io.spawn(self.net.host.connect(&self.net.uid, destination))
+        self.net.io.spawn(self.net.pod.files.dial(|| self.net.host.connect(&self.net.uid, destination)))
     }
 
     /// Ready when it is connected, or not to be.

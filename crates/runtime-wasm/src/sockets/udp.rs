@@ -125,7 +125,7 @@ impl Mailbox {
         if let Some((_, sender)) = self.flows().by_peer.get(&to) {
             let _ = sender.try_send(datagram);
         }
-        let dialing = self.net.host.datagrams(&self.net.uid, port, to);
+        let dialing = self.net.pod.files.dial(|| self.net.host.datagrams(&self.net.uid, port, to));
         self.net.io.spawn(async move {
             match dialing.await {
                 Ok(stream) => mailbox.carry(to, stream.compat(), outgoing).await,

@@ -79,7 +79,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
 }
 
 /// The memory and the state of a calling guest, prepared as wasmtime's own functions expect them.
-fn enter<'a>(
+pub(crate) fn enter<'a>(
     caller: &'a mut Caller<'_, Guest>,
     export: Option<&'a Extern>,
 ) -> wasmtime::Result<(GuestMemory<'a>, &'a mut Guest)> {
@@ -96,7 +96,7 @@ fn enter<'a>(
 }
 
 /// The number that a call returns, or the trap that ends the guest.
-fn errno(result: Result<(), Error>) -> wasmtime::Result<i32> {
+pub(crate) fn errno(result: Result<(), Error>) -> wasmtime::Result<i32> {
     result.map_or_else(Error::downcast, |()| Ok(Errno::Success)).map(|errno| errno as i32)
 }
 

@@ -1,13 +1,14 @@
 //! `ls` and `cat`: a look at a container's files.
 
+use std::ffi::OsString;
 use std::io::{self, Write};
 
 use cap_std::fs::Metadata;
 
-use super::{Tool, locate, mode_of};
-use crate::surroundings::Preopen;
+use super::{Tool, guest_path, locate, mode_of};
+use crate::volume::{Access, Location, Mounts};
 
-/// The most names of one folder that `ls` sorts in memory.
+/// The most names of one folder that `ls` and `tar` hold in memory.
 const NAMES_MAX: usize = 100_000;
 
 /// The options of `ls`.
@@ -54,36 +55,36 @@ pub(super) fn each(
     code
 }
 
-pub(super) fn cat(preopens: &[Preopen], path: &str, stdout: &mut dyn Write) -> io::Result<()> {
-    let (dir, inside, _) = locate(preopens, path)?;
-    // Opening a pipe would hold the thread until a writer comes.
-    if !dir.metadata(&inside)?.is_file() {
-        return Err(io::Error::other("not a regular file"));
+pub(super) fn cat(mounts: &Mounts, path: &str, stdout: &mut dyn Write) -> io::Result<()> {
+    io::copy(&mut locate(mounts, path)?.open_file()?, stdout).map(drop)
+}
+
+/// The names in a folder, sorted.
+pub(super) fn names(folder: &Location) -> io::Result<Vec<OsString>> {
+    let names = folder.open_dir()?.entries()?.take(NAMES_MAX + 1).map(|entry| Ok(entry?.file_name()));
+    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    if names.len() > NAMES_MAX {
+        return Err(io::Error::other(format!("the folder has more than {NAMES_MAX} entries")));
     }
-    io::copy(&mut dir.open(inside)?, stdout).map(drop)
+    names.sort();
+    Ok(names)
 }
 
 impl Listing {
     /// Lists a file or a folder, the latter under a heading if `headed`.
-    pub(super) fn list(self, preopens: &[Preopen], path: &str, headed: bool, stdout: &mut dyn Write) -> io::Result<()> {
-        let (dir, inside, _) = locate(preopens, path)?;
-        let found = dir.metadata(&inside)?;
+    pub(super) fn list(self, mounts: &Mounts, path: &str, headed: bool, stdout: &mut dyn Write) -> io::Result<()> {
+        let at = locate(mounts, path)?;
+        let found = at.metadata()?;
         if !found.is_dir() {
             return self.line(path, &found, stdout);
         }
-        let dir = dir.open_dir(inside)?;
-        let names = dir.entries()?.take(NAMES_MAX + 1).map(|entry| Ok(entry?.file_name()));
-        let mut names = names.collect::<io::Result<Vec<_>>>()?;
-        if names.len() > NAMES_MAX {
-            return Err(io::Error::other(format!("the folder has more than {NAMES_MAX} entries")));
-        }
-        names.sort();
+        let (names, folder) = (names(&at)?, guest_path(mounts, path));
         if headed {
             writeln!(stdout, "{path}:")?;
         }
         for name in names.iter().filter(|name| self.all || !name.as_encoded_bytes().starts_with(b".")) {
-            // The guest may have removed the file since.
-            if let Ok(found) = dir.symlink_metadata(name) {
+            // The guest may have removed the file since, or the node hides it.
+            if let Ok(found) = mounts.locate(&folder.join(name), Access::NoFollow).and_then(|at| at.metadata()) {
                 self.line(&name.to_string_lossy(), &found, stdout)?;
             }
         }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use coracle_guest_contract::absolute;
 use coracle_node::runtime::ContainerSpec;
 
-use super::{Folder, innermost};
+use super::{Access, Folder, Mounts};
+use crate::open_files::OpenFiles;
 use crate::surroundings::Preopen;
 
 /// The most levels of a folder that is made for a manifest's path. The libraries create folders recursively.
@@ -32,14 +33,15 @@ impl Root {
         Ok(root)
     }
 
-    /// Makes the folder that the guest sees at a path, and returns its path relative to the root.
+    /// Makes the folder that the guest sees at a path, and returns where it is.
     pub(super) fn folder(&self, guest: &str) -> Result<PathBuf, String> {
         let inside = PathBuf::from(format!(".{}", absolute(guest)));
         if inside.components().count() > LEVELS_MAX {
             return Err(format!("a path of the container has more than {LEVELS_MAX} levels"));
         }
-        fs::create_dir_all(self.host.join(&inside)).map_err(|error| format!("make {guest}: {error}"))?;
-        Ok(inside)
+        let folder = self.host.join(inside);
+        fs::create_dir_all(&folder).map_err(|error| format!("make {guest}: {error}"))?;
+        Ok(folder)
     }
 
     pub(super) fn preopen(&self) -> Preopen {
@@ -48,20 +50,17 @@ impl Root {
 }
 
 /// Makes the working directory the first preopen: WASI 0.1 has no working directory, and Go and zig start in the first folder.
-pub(super) fn start_in(preopens: &mut Vec<Preopen>, working_dir: &str) -> Result<(), String> {
-    if let Some(index) = preopens.iter().position(|preopen| Path::new(&preopen.guest) == Path::new(working_dir)) {
-        preopens[..=index].rotate_right(1);
+pub(super) fn start_in(mounts: &mut Mounts, working_dir: &str, open: &OpenFiles) -> Result<(), String> {
+    let path = Path::new(working_dir);
+    if let Some(index) = mounts.preopens.iter().position(|preopen| Path::new(&preopen.guest) == path) {
+        mounts.preopens[..=index].rotate_right(1);
         return Ok(());
     }
     let failed = |error| format!("enter the working directory {working_dir}: {error}");
-    let (above, rest) = innermost(preopens, working_dir).ok_or_else(|| failed(std::io::ErrorKind::NotFound.into()))?;
     // Other containers may put links into a volume: the folder is made and opened inside of it.
-    let volume = above.folder.open().map_err(failed)?;
-    if !above.read_only {
-        volume.create_dir_all(rest).map_err(failed)?;
-    }
-    let folder = Folder::inside(volume.open_dir(rest).map_err(failed)?, &above.folder.host.join(rest));
-    let preopen = Preopen { folder, guest: working_dir.to_owned(), read_only: above.read_only };
-    preopens.insert(0, preopen);
+    let found = mounts.locate(path, Access::CreateFolders).map_err(failed)?;
+    let host = mounts.innermost(path).map(|(above, rest)| above.folder.host.join(rest)).unwrap_or_default();
+    let folder = Folder::inside(found.dir, &host, open).map_err(failed)?;
+    mounts.preopens.insert(0, Preopen { folder, guest: working_dir.to_owned(), read_only: found.read_only });
     Ok(())
 }

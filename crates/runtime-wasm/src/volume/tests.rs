@@ -22,6 +22,14 @@ fn mount(path: &str, sub_path: Option<&str>) -> Mount {
     }
 }
 
+fn prepare(pod: &PodDir, spec: &ContainerSpec) -> Result<Prepared, String> {
+    pod.prepare(spec, &NodeFiles::default())
+}
+
+fn read(prepared: &Prepared, path: &str) -> io::Result<String> {
+    io::read_to_string(prepared.mounts.locate(Path::new(path), Access::Follow)?.open_file()?)
+}
+
 #[test]
 fn rewriting_a_volume_replaces_exactly_its_files() {
     let dir = tempfile::tempdir().unwrap();
@@ -45,7 +53,7 @@ fn paths_that_lead_out_of_a_volume_are_refused() {
     }
     assert!(pod.write_volume("../config", &VolumeSource::EmptyDir { size_limit: None, in_memory: false }).is_err());
     pod.write_volume("config", &VolumeSource::EmptyDir { size_limit: None, in_memory: false }).unwrap();
-    assert!(pod.prepare(&spec(vec![mount("/config", Some("../.."))])).is_err());
+    assert!(prepare(&pod, &spec(vec![mount("/config", Some("../.."))])).is_err());
 }
 
 #[test]
@@ -53,12 +61,12 @@ fn a_mounted_file_and_the_termination_message_lie_in_the_root() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("app.yaml", "1")])).unwrap();
-    let prepared = pod.prepare(&spec(vec![mount("/etc/app/config.yaml", Some("app.yaml"))])).unwrap();
-    let seen: Vec<_> = prepared.preopens.iter().map(|preopen| preopen.guest.as_str()).collect();
+    let prepared = prepare(&pod, &spec(vec![mount("/etc/app/config.yaml", Some("app.yaml"))])).unwrap();
+    let seen: Vec<_> = prepared.mounts.preopens.iter().map(|preopen| preopen.guest.as_str()).collect();
     assert_eq!(seen, ["/"]);
-    assert_eq!(fs::read_to_string(prepared.preopens[0].folder.host.join("etc/app/config.yaml")).unwrap(), "1");
+    assert_eq!(read(&prepared, "/etc/app/config.yaml").unwrap(), "1");
     assert_eq!(termination_message(&prepared.termination_message), None);
-    fs::write(prepared.preopens[0].folder.host.join("dev/termination-log"), "x".repeat(5_000)).unwrap();
+    fs::write(prepared.mounts.preopens[0].folder.host.join("dev/termination-log"), "x".repeat(5_000)).unwrap();
     assert_eq!(termination_message(&prepared.termination_message).unwrap().len(), 4_096);
 }
 
@@ -71,7 +79,7 @@ fn the_working_directory_comes_first_and_a_read_only_root_leaves_the_termination
     let mut seen = |working_dir: &str, read_only_root| {
         (spec.working_dir, spec.security.read_only_root) = (Some(working_dir.to_owned()), read_only_root);
         let shown = |preopen: &Preopen| format!("{}{}", preopen.guest, if preopen.read_only { ":ro" } else { "" });
-        pod.prepare(&spec).map(|prepared| prepared.preopens.iter().map(shown).collect::<Vec<_>>().join(" "))
+        prepare(&pod, &spec).map(|prepared| prepared.mounts.preopens.iter().map(shown).collect::<Vec<_>>().join(" "))
     };
     assert_eq!(seen("/app", false).unwrap(), "/app /config:ro /");
     assert_eq!(seen("/app", true).unwrap(), "/app:ro /config:ro /dev /:ro");
@@ -86,7 +94,7 @@ fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
     let (pod, mut spec) = (PodDir(dir.path().into()), spec(Vec::new()));
     for instance in [0, 0, 1] {
         spec.id.instance = instance;
-        let root = pod.prepare(&spec).unwrap().preopens.remove(0).folder.host;
+        let root = prepare(&pod, &spec).unwrap().mounts.preopens[0].folder.host.clone();
         assert!(pod.used().containers["web"] < 1 << 20);
         fs::write(root.join("tmp/large"), vec![1; 1 << 20]).unwrap();
         assert!(pod.used().containers["web"] >= 1 << 20);
@@ -96,7 +104,7 @@ fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
 #[test]
 fn a_missing_volume_is_named() {
     let dir = tempfile::tempdir().unwrap();
-    let error = PodDir(dir.path().into()).prepare(&spec(vec![mount("/config", None)])).unwrap_err();
+    let error = prepare(&PodDir(dir.path().into()), &spec(vec![mount("/config", None)])).unwrap_err();
     assert_eq!(error, "volume \"config\" is not there");
 }
 
@@ -107,12 +115,12 @@ fn links_of_a_guest_lead_nowhere() {
     fs::write(dir.path().join("secret"), "secret").unwrap();
     pod.write_volume("config", &VolumeSource::EmptyDir { size_limit: None, in_memory: false }).unwrap();
     std::os::unix::fs::symlink("../../..", dir.path().join("pod/volumes/config/out")).unwrap();
-    let error = pod.prepare(&spec(vec![mount("/config", Some("out/made"))])).unwrap_err();
+    let error = prepare(&pod, &spec(vec![mount("/config", Some("out/made"))])).unwrap_err();
     assert_eq!(error, "subPath \"out/made\" is outside of its volume");
     assert!(!dir.path().join("made").exists());
     let mut spec = spec(vec![mount("/config", None)]);
     spec.termination_message_path = "/config/out/secret".to_owned();
-    let prepared = pod.prepare(&spec).unwrap();
+    let prepared = prepare(&pod, &spec).unwrap();
     assert!(dir.path().join("pod/volumes/config/out/secret").exists(), "through the link, it is there");
     assert_eq!(termination_message(&prepared.termination_message), None);
 }
@@ -122,8 +130,8 @@ fn files_from_the_cluster_are_read_only_whatever_the_mount_says() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
-    let prepared = pod.prepare(&spec(vec![Mount { read_only: false, ..mount("/config", None) }])).unwrap();
-    assert!(prepared.preopens[1].read_only);
+    let prepared = prepare(&pod, &spec(vec![Mount { read_only: false, ..mount("/config", None) }])).unwrap();
+    assert!(prepared.mounts.preopens[1].read_only);
 }
 
 /// A link in the place of a folder that was mounted by itself was followed by each instance that was made later.
@@ -133,16 +141,16 @@ fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {
     let pod = PodDir(dir.path().join("pod"));
     let volume = dir.path().join("pod/volumes/config");
     pod.write_volume("config", &VolumeSource::EmptyDir { size_limit: None, in_memory: false }).unwrap();
-    let prepared = pod.prepare(&spec(vec![mount("/own", Some("a/b"))])).unwrap();
+    let prepared = prepare(&pod, &spec(vec![mount("/own", Some("a/b"))])).unwrap();
     fs::write(volume.join("a/b/file"), "inside").unwrap();
     fs::write(dir.path().join("file"), "outside").unwrap();
     fs::rename(volume.join("a/b"), volume.join("moved")).unwrap();
     std::os::unix::fs::symlink("../../../..", volume.join("a/b")).unwrap();
     assert_eq!(fs::read_to_string(volume.join("a/b/file")).unwrap(), "outside");
-    let seen = &prepared.preopens[1].folder;
+    let seen = &prepared.mounts.preopens[1].folder;
     assert_eq!(fs::read_to_string(seen.host.join("file")).unwrap(), "inside");
     assert_eq!(seen.open().unwrap().read_to_string("file").unwrap(), "inside");
-    assert!(pod.prepare(&spec(vec![mount("/own", Some("a/b"))])).is_err());
+    assert!(prepare(&pod, &spec(vec![mount("/own", Some("a/b"))])).is_err());
 }
 
 #[test]
@@ -150,6 +158,61 @@ fn a_volume_may_be_the_root() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
-    let prepared = pod.prepare(&spec(vec![mount("/", None)])).unwrap();
-    assert_eq!(prepared.preopens[0].folder.open().unwrap().read_to_string("a").unwrap(), "1");
+    let prepared = prepare(&pod, &spec(vec![mount("/", None)])).unwrap();
+    assert_eq!(prepared.mounts.preopens[0].folder.open().unwrap().read_to_string("a").unwrap(), "1");
+}
+
+#[test]
+fn a_file_from_the_cluster_is_mounted_in_any_folder_and_keeps_its_contents() {
+    let dir = tempfile::tempdir().unwrap();
+    let pod = PodDir(dir.path().into());
+    pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
+    let paths = ["/config/b", "/config/missing/b", "/b", "/etc/b"];
+    let mut spec = spec(paths.map(|path| mount(path, Some("a"))).into());
+    spec.mounts.push(mount("/config", None));
+    spec.security.read_only_root = true;
+    let prepared = prepare(&pod, &spec).unwrap();
+    pod.write_volume("config", &VolumeSource::Files(vec![file("a", "2")])).unwrap();
+    assert_eq!(paths.map(|path| read(&prepared, path).unwrap()), ["1"; 4]);
+    assert_eq!(read(&prepared, "/config/a").unwrap(), "2");
+}
+
+#[test]
+fn no_field_of_a_pod_and_no_tool_leads_to_a_protected_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let (home, pod) = (dir.path(), PodDir(dir.path().join("data/pod")));
+    pod.create().unwrap();
+    fs::write(home.join("data/token"), "marker").unwrap();
+    std::os::unix::fs::symlink("data", home.join("link")).unwrap();
+    let source = |path: PathBuf| {
+        let (path, protected) = (path.to_str().unwrap().to_owned(), vec![home.join("data")]);
+        VolumeSource::HostPath { path, expects: String::new(), protected }
+    };
+    let through_proc = format!("/proc/self/root{}/data", home.display());
+    for path in ["data", "data/token", "link", "link/made", &through_proc, "/proc/self", "/dev/null"] {
+        let error = pod.write_volume("config", &source(home.join(path))).unwrap_err();
+        assert!(error.contains("the node hides"), "{path}: {error}");
+    }
+    let mut node = NodeFiles::default();
+    node.note("config", &source(home.into()));
+    let whole = || spec(vec![Mount { read_only: false, ..mount("/host", None) }]);
+    let mut file_inside = whole();
+    fs::write(home.join("file"), "").unwrap();
+    file_inside.mounts.push(mount("/host/data/made", Some("file")));
+    let parts = ["data", "link/token", "data/made"].map(|part| spec(vec![mount("/host", Some(part))]));
+    for spec in
+        parts.into_iter().chain([ContainerSpec { working_dir: Some("/host/link".into()), ..whole() }, file_inside])
+    {
+        assert!(pod.prepare(&spec, &node).unwrap_err().contains("the node hides"), "{spec:?}");
+    }
+    assert!(!home.join("data/made").exists());
+    let spec = ContainerSpec { termination_message_path: "/host/data/token".into(), ..whole() };
+    let prepared = pod.prepare(&spec, &node).unwrap();
+    assert_eq!(termination_message(&prepared.termination_message), None);
+    for command in ["cat /host/link/token", "ls /host/data", "tar cf - /host", "tar xf - -C /host/data"] {
+        let words: Vec<String> = command.split(' ').map(str::to_owned).collect();
+        let (mut out, tool) = (Vec::new(), crate::tools::Tool::of(&words).unwrap().unwrap());
+        assert_ne!(tool.run(&prepared.mounts, &mut io::empty(), &mut out, &mut io::sink()), 0, "{command}");
+        assert!(!String::from_utf8_lossy(&out).contains("marker"), "{command}");
+    }
 }

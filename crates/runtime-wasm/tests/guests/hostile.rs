@@ -12,6 +12,7 @@ use coracle_test_targets::needs_wasm_targets;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
+use crate::mounts;
 use crate::support::{OTHER_POD, POD, World, block_on, component, spec};
 
 const SAYS_HELLO: &str = r#"(module
@@ -137,9 +138,11 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
 #[test]
 fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
     // As `coracle` itself does, which has more files to open than its guests.
-    let mut files = getrlimit(Resource::Nofile);
-    files.current = files.maximum;
-    setrlimit(Resource::Nofile, files).unwrap();
+    let most = getrlimit(Resource::Nofile).maximum.unwrap_or(1 << 16);
+    with_files(most, "a_guest_that_opens_files_without_end_is_ended_and_gives_them_back", endless_files);
+}
+
+fn endless_files() {
     let volume = Volume::new();
     let id = volume.launch("main", &["open"]);
     let exit = volume.world.exit(&id);
@@ -178,11 +181,64 @@ fn many_files() {
     let id = volume.launch("main", &["open", "1"]);
     let exit = volume.world.exit(&id);
     let why = exit.message.unwrap_or_default();
-    assert!(exit.code == 134 && why.starts_with("the node runs out of open files, and 3"), "{} {why}", exit.code);
+    assert!(exit.code == 134 && why.starts_with("the node runs out of open files, and 750 of"), "{} {why}", exit.code);
     neighbour_is_well(&volume.world, "neighbour");
 }
 
 #[needs_wasm_targets]
+#[test]
+fn a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods() {
+    with_files(1_024, "a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods", kept_files);
+}
+
+fn kept_files() {
+    let world = mounts::world();
+    world.add_other_pod();
+    let launch = |pod: &str, container: &str, program, steps: &[&str]| {
+        let id = ContainerId { pod: pod.into(), container: container.to_owned(), instance: 0 };
+        mounts::launch(&world, &id, program, &[], steps);
+        id
+    };
+    let hoard = ["hoard:/dev/termination-log"];
+    let streams = world.exit(&launch(POD, "streams", "wasi3", &hoard)).message.unwrap_or_default();
+    assert!(streams.starts_with("the node runs out of open files, and 192 of"), "{streams}");
+    let module = launch(POD, "module", "wasi1", &hoard);
+    world.wait_for_log(&module, "stdout", "\n");
+    assert_eq!(world.log(&module, "stdout"), "Some(33) after 191\n", "EMFILE, and the root counts too");
+    let left: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/").ok()).collect();
+    assert!(left.len() > 512, "the node has {} left", left.len());
+    drop(left);
+    for program in mounts::PROGRAMS {
+        let other = launch(OTHER_POD, program, program, &["append:/tmp/file"; 300]);
+        assert_eq!((world.exit(&other).code, world.log(&other, "stdout")), (0, "ok\n".repeat(300)), "{program}");
+    }
+}
+
+#[test]
+fn a_pods_connections_count_as_its_open_files() {
+    with_files(1_024, "a_pods_connections_count_as_its_open_files", kept_connections);
+}
+
+fn kept_connections() {
+    let world = World::new();
+    world.add_other_pod();
+    world.runtime.import("sockets", crate::sockets::program()).unwrap();
+    let start = |pod: &str, args: [&str; 2]| {
+        let id = ContainerId { pod: pod.into(), container: "main".to_owned(), instance: 0 };
+        world
+            .create(ContainerSpec { id: id.clone(), args: args.map(str::to_owned).into(), ..spec("sockets") })
+            .unwrap();
+        world.start(&id).unwrap();
+        world.wait_for_output(&id);
+        id
+    };
+    start(OTHER_POD, ["hold", "0.0.0.0:7000"]);
+    let id = start(POD, ["crowd", "10.42.0.6:7000"]);
+    world.exit(&id);
+    let kept: usize = world.log(&id, "stdout").trim().parse().unwrap();
+    assert!((180..=192).contains(&kept), "{kept}");
+}
+
 #[test]
 fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
     with_files(1_000, "there_is_no_other_pod_where_it_would_take_the_last_open_files", last_files);

@@ -4,6 +4,7 @@ mod commands;
 mod hostile;
 mod images;
 mod limits;
+mod mounts;
 mod platform;
 #[path = "../../../images/tests/registry/server.rs"]
 #[expect(dead_code, reason = "the tests of `coracle-images` use all of it")]

@@ -14,7 +14,7 @@ use coracle_test_targets::needs_wasm_targets;
 use crate::support::{POD, World, sandbox, spec};
 
 /// `tests/programs/everything.rs`, built once in each process that runs tests.
-fn everything() -> &'static [u8] {
+pub(crate) fn everything() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
     PROGRAM.get_or_init(|| {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/everything.rs");
@@ -124,6 +124,20 @@ fn a_program_of_the_standard_library_finds_what_it_finds_in_production() {
 }
 
 #[needs_wasm_targets]
+#[test]
+fn it_finds_the_same_in_a_folder_of_the_node() {
+    let (world, node) = (World::new(), tempfile::tempdir().unwrap());
+    world.runtime.import("everything", everything()).unwrap();
+    world.send(given());
+    world.send(volume("own", crate::mounts::host_path(node.path(), &[node.path().join("data")])));
+    let id = container(0).id;
+    world.create(container(0)).unwrap();
+    world.start(&id).unwrap();
+    let (printed, exit, _) = run(1, 0);
+    assert_eq!(world.exit(&id), exit);
+    assert_eq!(steady(&printed), steady(&world.log(&id, "stdout")));
+}
+
 #[test]
 fn its_hour_of_sleep_is_an_hour_of_both_clocks_and_what_it_draws_is_the_seeds() {
     let (printed, exit, seconds) = run(1, 3600);

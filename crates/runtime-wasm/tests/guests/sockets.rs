@@ -13,7 +13,7 @@ use coracle_test_targets::needs_wasm_targets;
 use crate::support::{OTHER_POD, POD, World, block_on, exchange_over, spec};
 
 /// `tests/programs/sockets.rs`, built once in each process that runs tests.
-fn program() -> &'static [u8] {
+pub(crate) fn program() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
     PROGRAM.get_or_init(|| {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/sockets.rs");

@@ -5,7 +5,12 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::time::{Duration, Instant, SystemTime};
 
+mod steps;
+
 fn main() {
+    if std::env::args().nth(1).is_some_and(|task| task == "steps") {
+        return steps::run(&std::env::args().skip(2).collect::<Vec<_>>());
+    }
     println!("args {:?}", std::env::args().collect::<Vec<_>>());
     println!("HOSTNAME {:?}", std::env::var("HOSTNAME"));
 

@@ -27,6 +27,7 @@ fn main() {
         [_, "udp-serve", address] => udp_serve(address),
         [_, "udp-ask", to, question] => udp_ask(to, question),
         [_, "udp-insist", to, question] => udp_insist(to, question),
+        [_, "crowd", to] => crowd(to),
         [_, "many"] => many(),
         other => panic!("no such task: {other:?}"),
     };
@@ -47,6 +48,21 @@ fn serve(address: &str) -> std::io::Result<()> {
         let answer = format!("{} heard {:?} from {}\n", std::env::var("HOSTNAME").unwrap(), line.trim(), peer.ip());
         // A client that only probes the port reads no answer.
         let _ = stream.write_all(answer.as_bytes());
+    }
+}
+
+/// Connects until the node has no socket for it, and prints the count.
+fn crowd(to: &str) -> std::io::Result<()> {
+    // The C library opens the guest's folders at their first use, which takes a descriptor as well.
+    std::fs::metadata("/")?;
+    let mut kept = Vec::new();
+    loop {
+        match TcpStream::connect(to) {
+            Ok(stream) => kept.push(stream),
+            // The listener's backlog is full.
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {}
+            Err(_) => return Ok(println!("{}", kept.len())),
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! A command of WASI 0.3. The arguments choose the task.
 
+mod steps;
+
 use wasi3::say;
 use wasip3::cli::terminal_stdout::get_terminal_stdout;
 use wasip3::clocks::monotonic_clock;
@@ -34,6 +36,7 @@ impl wasip3::exports::cli::run::Guest for Command {
                 // They begin when this one waits.
                 monotonic_clock::wait_for(1).await;
             },
+            ["steps", steps @ ..] => steps::run(steps).await,
             ["fail"] => return Err(()),
             ["exit", code] => wasip3::cli::exit::exit_with_code(code.parse().unwrap()),
             ["trap"] => panic!("asked to"),

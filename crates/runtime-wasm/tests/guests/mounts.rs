@@ -1,0 +1,168 @@
+//! Single files and paths of the node, for guests of each version of WASI.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coracle_node::runtime::{ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource};
+
+use crate::support::{POD, World, component, spec};
+
+/// The programs that run steps: WASI 0.1, 0.2 and 0.3.
+pub(crate) const PROGRAMS: [&str; 3] = ["wasi1", "wasi2", "wasi3"];
+
+pub(crate) fn world() -> World {
+    let world = World::new();
+    let programs = [crate::simulated::everything().to_vec(), component("hostile"), crate::wasi3::guest("command")];
+    for (name, program) in PROGRAMS.into_iter().zip(programs) {
+        world.runtime.import(name, &program).unwrap();
+    }
+    world
+}
+
+fn write(world: &World, volume: &str, source: VolumeSource) {
+    world.send(RuntimeCommand::WriteVolume { pod: POD.into(), volume: volume.to_owned(), source });
+}
+
+pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
+    VolumeSource::HostPath { path: path.to_str().unwrap().into(), expects: String::new(), protected: protected.into() }
+}
+
+/// `volume` or `volume/part`, at a path.
+fn mount(source: &str, path: &str) -> Mount {
+    let (volume, part) = source.split_once('/').map_or((source, None), |(volume, part)| (volume, Some(part.into())));
+    Mount { volume: volume.into(), path: path.into(), sub_path: part, read_only: false, propagation: Propagation::None }
+}
+
+/// Starts a container that runs steps.
+pub(crate) fn launch(world: &World, id: &ContainerId, program: &str, mounts: &[Mount], steps: &[&str]) {
+    let args = ["steps"].iter().chain(steps).map(|step| (*step).to_owned()).collect();
+    world.create(ContainerSpec { id: id.clone(), args, mounts: mounts.into(), ..spec(program) }).unwrap();
+    world.start(id).unwrap();
+}
+
+/// Runs steps in a new container, and compares the result of each.
+#[track_caller]
+fn check(world: &World, program: &str, container: &str, mounts: &[Mount], steps: &[(&str, &str)]) {
+    let id = ContainerId { pod: POD.into(), container: format!("{program}-{container}"), instance: 0 };
+    let names: Vec<&str> = steps.iter().map(|(step, _)| *step).collect();
+    launch(world, &id, program, mounts, &names);
+    assert_eq!(world.exit(&id).code, 0, "{program}: {}", world.log(&id, "stderr"));
+    let said = world.log(&id, "stdout");
+    assert_eq!(names.into_iter().zip(said.lines()).collect::<Vec<_>>(), steps, "{program}");
+}
+
+#[test]
+fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
+    let world = world();
+    for program in PROGRAMS {
+        let node = tempfile::tempdir().unwrap();
+        fs::write(node.path().join("single"), "").unwrap();
+        let (own, word) =
+            (format!("own-{program}"), VolumeFile { path: "a".into(), contents: "blue".into(), mode: 0o644 });
+        write(&world, &own, VolumeSource::EmptyDir { size_limit: None, in_memory: false });
+        write(&world, "given", VolumeSource::Files(vec![word]));
+        write(&world, "claim", host_path(&node.path().join("claim"), &[]));
+        write(&world, "single", host_path(&node.path().join("single"), &[node.path().join("data")]));
+        let whole = [mount(&own, "/own"), mount("claim", "/claim"), mount("given/a", "/claim/app.conf")];
+        check(&world, program, "makes", &whole, &[("append:/own/db", "ok"), ("append:/claim/db", "ok")]);
+        let parts = [
+            mount(&format!("{own}/db"), "/srv/own"),
+            mount("claim/db", "/srv/claim"),
+            mount("single", "/srv/single"),
+            mount("given/a", "/srv/given"),
+            Mount { read_only: true, ..mount("claim/db", "/srv/view") },
+        ];
+        let steps = [
+            ("append:/srv/own", "ok"),
+            ("append:/srv/claim", "ok"),
+            ("append:/srv/single", "ok"),
+            ("symlink:../srv/claim:/tmp/link", "ok"),
+            ("append:/tmp/link", "ok"),
+            ("readlink:/tmp/link", "../srv/claim"),
+            ("size:/srv/view", "3"),
+            ("append:/srv/view", "fails"),
+            ("append:/srv/given", "fails"),
+            ("append:/srv/new", "ok"),
+            ("rename:/srv/new:/srv/claim", "fails"),
+            ("rename:/srv/claim:/srv/old", "fails"),
+            ("link:/srv/claim:/srv/old", "fails"),
+            ("remove:/srv/claim", "fails"),
+            ("list:/srv", "claim given new own single view"),
+        ];
+        check(&world, program, "writes", &parts, &steps);
+        let steps = [
+            ("read:/own/db", "++"),
+            ("read:/claim/db", "+++"),
+            ("read:/claim/app.conf", "blue"),
+            ("list:/claim", "app.conf db"),
+        ];
+        check(&world, program, "reads", &whole, &steps);
+        assert_eq!(fs::read_to_string(node.path().join("single")).unwrap(), "+");
+    }
+}
+
+#[test]
+fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
+    let world = world();
+    for program in PROGRAMS {
+        let node = tempfile::tempdir().unwrap();
+        let home = node.path().canonicalize().unwrap();
+        fs::create_dir_all(home.join("share/data/empty")).unwrap();
+        for file in ["share/data/token", "config", "note"] {
+            fs::write(home.join(file), "marker").unwrap();
+        }
+        let protected = ["share/data", "config", "later"].map(|name| home.join(name));
+        write(&world, "root", host_path(Path::new("/"), &protected));
+        let steps = [
+            ("read:~/note", "marker"),
+            ("mkdir:~/share/mine", "ok"),
+            ("append:~/share/mine/../mine/file", "ok"),
+            ("rename:~/share/mine:~/mine", "ok"),
+            ("link:~/mine/file:~/mine/again", "ok"),
+            ("remove:~/mine/file", "ok"),
+            ("symlink:share/data:~/folder", "ok"),
+            ("symlink:share/data/token:~/file", "ok"),
+            ("read:~/share/data/token", "fails"),
+            ("read:~/mine/../share/data/token", "fails"),
+            ("read:~/folder/token", "fails"),
+            ("read:~/file", "fails"),
+            ("size:~/file", "fails"),
+            ("list:~/folder/", "fails"),
+            ("read:~/config", "fails"),
+            ("append:~/later", "fails"),
+            ("append:~/share/data/new", "fails"),
+            ("mkdir:~/share/data/new", "fails"),
+            ("symlink:x:~/share/data/new", "fails"),
+            ("rmdir:~/share/data/empty", "fails"),
+            ("link:~/config:~/copy", "fails"),
+            ("remove:~/config", "fails"),
+            ("rename:~/note:~/config", "fails"),
+            ("rename:~/share/data:~/moved", "fails"),
+            ("rename:~/share:~/moved", "fails"),
+            ("read:/host/proc/self/comm", "fails"),
+            ("read:/host/dev/null", "fails"),
+        ];
+        let steps = steps.map(|(step, result)| (step.replace('~', &format!("/host{}", home.display())), result));
+        let steps: Vec<_> = steps.iter().map(|(step, result)| (step.as_str(), *result)).collect();
+        check(&world, program, "looks", &[mount("root", "/host")], &steps);
+    }
+}
+
+#[test]
+fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_folder() {
+    let (world, node) = (world(), tempfile::tempdir().unwrap());
+    fs::create_dir(node.path().join("data")).unwrap();
+    fs::write(node.path().join("data/secret"), "marker").unwrap();
+    write(&world, "home", host_path(node.path(), &[node.path().join("data")]));
+    let start = |container: &str, args: &[&str]| {
+        let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
+        let (args, mounts) = (args.iter().map(|arg| (*arg).to_owned()).collect(), vec![mount("home", "/data")]);
+        world.create(ContainerSpec { id: id.clone(), args, mounts, ..spec("wasi2") }).unwrap();
+        world.start(&id).unwrap();
+        id
+    };
+    world.wait_for_output(&start("swaps", &["swap", "1000000000", "data"]));
+    let looks = start("looks", &["look", "10000"]);
+    assert_eq!(world.exit(&looks).code, 0);
+    assert_eq!(world.log(&looks, "stdout"), "some inside, 0 outside\n");
+}

@@ -1,0 +1,61 @@
+//! The steps of `../steps.rs` on WASI 0.3.
+
+use wasip3::filesystem::preopens::get_directories;
+use wasip3::filesystem::types::{Descriptor, DescriptorFlags, ErrorCode, OpenFlags, PathFlags};
+
+pub async fn run(steps: &[&str]) {
+    for step in steps {
+        let said = one(&step.split(':').collect::<Vec<_>>()).await.unwrap_or_else(|_| "fails".into());
+        wasi3::say(said + "\n").await;
+    }
+}
+
+/// The innermost folder of a path, and the rest.
+fn at(path: &str) -> (Descriptor, String) {
+    let rest = |(dir, name): (Descriptor, String)| {
+        let rest = path.strip_prefix(name.trim_end_matches('/'))?;
+        (rest.is_empty() || rest.starts_with('/')).then(|| (dir, format!(".{rest}")))
+    };
+    get_directories().into_iter().filter_map(rest).min_by_key(|(_, rest)| rest.len()).unwrap()
+}
+
+async fn one(words: &[&str]) -> Result<String, ErrorCode> {
+    let (dir, path) = at(words[words.len() - 1]);
+    let open = |how, mode| dir.open_at(PathFlags::SYMLINK_FOLLOW, path.clone(), how, mode);
+    match *words {
+        ["read", _] => {
+            let (bytes, _) = open(OpenFlags::empty(), DescriptorFlags::READ).await?.read_via_stream(0);
+            return Ok(String::from_utf8(bytes.collect().await).unwrap());
+        }
+        ["size", _] => return Ok(dir.stat_at(PathFlags::SYMLINK_FOLLOW, path).await?.size.to_string()),
+        ["readlink", _] => return dir.readlink_at(path).await,
+        ["list", _] => {
+            let (entries, result) = open(OpenFlags::DIRECTORY, DescriptorFlags::READ).await?.read_directory();
+            let mut names: Vec<_> = entries.collect().await.into_iter().map(|entry| entry.name).collect();
+            names.sort();
+            return result.await.map(|()| names.join(" "));
+        }
+        ["append", _] => {
+            let file = open(OpenFlags::CREATE, DescriptorFlags::WRITE).await?;
+            let (mut to, from) = wasip3::wit_stream::new();
+            let written = file.append_via_stream(from);
+            to.write_all(b"+".to_vec()).await;
+            drop(to);
+            written.await?;
+            file.sync().await?;
+        }
+        ["mkdir", _] => dir.create_directory_at(path).await?,
+        ["rmdir", _] => dir.remove_directory_at(path).await?,
+        ["remove", _] => dir.unlink_file_at(path).await?,
+        ["rename", from, _] => at(from).0.rename_at(at(from).1, &dir, path).await?,
+        ["link", from, _] => at(from).0.link_at(PathFlags::empty(), at(from).1, &dir, path).await?,
+        ["symlink", target, _] => dir.symlink_at(target.into(), path).await?,
+        // Only the streams are kept, and no handle of a file.
+        ["hoard", _] => loop {
+            std::mem::forget(open(OpenFlags::empty(), DescriptorFlags::READ).await?.read_via_stream(0));
+            std::mem::forget(dir.read_directory());
+        },
+        _ => panic!("no such step: {words:?}"),
+    }
+    Ok("ok".into())
+}
