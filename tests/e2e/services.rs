@@ -256,6 +256,10 @@ spec:
     let (gone, _) = url("http", HTTP, "/gone");
     let page = curl(&["--resolve", &resolve, &gone]);
     assert!(page.contains("there is no Service \"gone\"") && page.contains("\n503 "), "{page}");
+    for (path, code) in [("/a/../gone", 503), ("/gone/%2e%2e/healthz", 200), ("/a/..%2Fgone", 400)] {
+        let page = curl(&["--path-as-is", "--resolve", &resolve, &url("http", HTTP, path).0]);
+        assert!(page.contains(&format!("\n{code} ")), "{path}: {page}");
+    }
     let page = curl(&[&format!("http://{ip}:{HTTP}/")]);
     assert!(page.contains("no Ingress has this host and path") && page.contains("\n404 "), "{page}");
     let (secure, resolve) = url("https", HTTPS, "/");

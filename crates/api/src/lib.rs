@@ -14,6 +14,7 @@ pub mod events;
 mod fields;
 mod go_json;
 pub mod indexes;
+pub mod ingress;
 mod key;
 mod metadata;
 pub mod name;

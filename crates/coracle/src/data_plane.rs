@@ -76,6 +76,11 @@ impl Api for ApiServer {
         self.rng.lock().expect("nothing panics while it draws").fork()
     }
 
+    fn member_addresses(&self) -> Vec<SocketAddr> {
+        let records = self.process.upgrade().map(|process| process.member_records()).unwrap_or_default();
+        records.iter().flat_map(|record| &record.addresses).filter_map(|address| address.parse().ok()).collect()
+    }
+
     fn respond(&self, request: Request) -> Responding {
         let process = self.process.upgrade();
         Box::pin(async move {

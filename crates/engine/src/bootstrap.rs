@@ -63,7 +63,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     let class = json!({
         "kind": "IngressClass", "apiVersion": "networking.k8s.io/v1",
         "metadata": {"name": "coracle", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
-        "spec": {"controller": "coracle.dev/ingress"},
+        "spec": {"controller": coracle_api::ingress::CONTROLLER},
     });
     add(INGRESS_CLASSES, "", class);
     let range = json!({

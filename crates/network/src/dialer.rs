@@ -158,7 +158,7 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
     };
     match endpoints::service_at(&view, to.ip()) {
         Some(key) => service(key, Via::Inside(plane.node.clone())),
-        None => match endpoints::service_outside(&plane.addresses, &view, to.ip(), to.port(), protocol) {
+        None => match endpoints::service_outside(plane, &view, to.ip(), to.port(), protocol) {
             Some(key) => service(key, Via::Anyhow),
             None => Meant::Address(to, end.clone()),
         },
@@ -196,7 +196,7 @@ pub fn dial_from_pod<'a>(
             Name::Address(address) if address.is_loopback() => own_port(plane, &view, from, port).await,
             Name::Address(address) => match endpoints::service_at(&view, address) {
                 Some(key) => dial_service(plane, service(key)).await,
-                None => match endpoints::service_outside(&plane.addresses, &view, address, port, Protocol::Tcp) {
+                None => match endpoints::service_outside(plane, &view, address, port, Protocol::Tcp) {
                     Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
                     None => dial_address(plane, &end, (address, port).into(), Protocol::Tcp, source(plane, &end)).await,
                 },
@@ -597,4 +597,4 @@ pub(crate) fn pod(view: &View, namespace: &str, name: &str) -> Option<(String, U
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

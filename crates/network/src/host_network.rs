@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::dialer::{Protocol, Service};
+use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Range};
 
 mod fences;
@@ -199,7 +200,7 @@ impl HostNetwork {
     /// All other datagrams go to one socket. A transparent proxy would keep their destination, but the kernel loses that state under
     /// `br_netfilter`, which Docker loads. It keeps NAT state.
     fn follow(&mut self, view: &View) -> io::Result<()> {
-        let wanted = datagrams(view, &self.plane.node);
+        let wanted = datagrams(&self.plane, view);
         self.known.retain(|at, _| wanted.contains(at));
         for at in wanted {
             if let Entry::Vacant(vacant) = self.known.entry(at) {
@@ -276,14 +277,14 @@ fn plan(plane: &DataPlane, view: &View, (tcp, udp): (u16, u16), known: &Known) -
     let bridges = bridges(view, &plane.node);
     let datagrams = known.iter().map(|(at, (port, _))| (*at, *port)).collect();
     let fences = fences::of(view, &bridges);
-    let (cluster, external) = (ranges(plane), external(view));
+    let (cluster, external) = (ranges(plane), external(plane, view));
     Plan { cluster, external, bridges, neighbours: Vec::new(), fences, tcp, udp, datagrams }
 }
 
 /// The addresses and UDP ports of services, and port 53 of the host among its containers; the first [`KNOWN_MAX`] of them.
-fn datagrams(view: &View, own: &str) -> BTreeSet<(Ipv4Addr, u16)> {
+fn datagrams(plane: &DataPlane, view: &View) -> BTreeSet<(Ipv4Addr, u16)> {
     let mut all: BTreeSet<(Ipv4Addr, u16)> =
-        bridges(view, own).into_iter().map(|bridge| (bridge.gateway(), crate::dns::PORT)).collect();
+        bridges(view, &plane.node).into_iter().map(|bridge| (bridge.gateway(), crate::dns::PORT)).collect();
     for service in view.list(&SERVICES, None).filter_map(|object| view.decode::<Service>(object)) {
         let ports = service.spec.ports.iter().flatten().filter(|port| port.protocol() == Some(Protocol::Udp));
         let ports: Vec<u16> = ports.filter_map(|port| port.port).collect();
@@ -294,6 +295,8 @@ fn datagrams(view: &View, own: &str) -> BTreeSet<(Ipv4Addr, u16)> {
             }
         }
     }
+    let reserved = ReservedPorts::of(plane);
+    all.retain(|&to| !reserved.covers(plane, view, to.into(), Protocol::Udp));
     all.into_iter().take(KNOWN_MAX).collect()
 }
 
@@ -325,7 +328,7 @@ fn own_bridge(view: &View, node: &str) -> Option<Range> {
 }
 
 /// The external addresses of services with their TCP ports. Addresses of load balancers are the nodes' own, where ports are opened.
-fn external(view: &View) -> Vec<(Ipv4Addr, u16)> {
+fn external(plane: &DataPlane, view: &View) -> Vec<(Ipv4Addr, u16)> {
     let mut all: Vec<_> = view
         .list(&SERVICES, None)
         .filter_map(|object| view.decode::<Service>(object))
@@ -334,12 +337,15 @@ fn external(view: &View) -> Vec<(Ipv4Addr, u16)> {
                 IpAddr::V4(address) => Some(*address),
                 IpAddr::V6(_) => None,
             });
-            let ports: Vec<u16> = service.spec.ports.iter().flatten().filter_map(|port| port.port).collect();
+            let ports = service.spec.ports.iter().flatten().filter(|port| port.protocol() == Some(Protocol::Tcp));
+            let ports: Vec<u16> = ports.filter_map(|port| port.port).collect();
             addresses
                 .flat_map(|address| ports.iter().map(move |port| (address, *port)).collect::<Vec<_>>())
                 .collect::<Vec<_>>()
         })
         .collect();
+    let reserved = ReservedPorts::of(plane);
+    all.retain(|&to| !reserved.covers(plane, view, to.into(), Protocol::Tcp));
     all.sort_unstable();
     all.dedup();
     all

@@ -26,6 +26,7 @@ use crate::{DataPlane, Opens};
 
 mod certificates;
 mod listen;
+mod path;
 mod proxy;
 mod routes;
 

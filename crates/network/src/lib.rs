@@ -27,6 +27,7 @@ pub mod ingress;
 mod plane;
 mod range;
 mod reporter;
+mod reserved;
 pub mod scale_to_zero;
 pub mod services;
 #[cfg(test)]

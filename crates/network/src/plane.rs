@@ -95,6 +95,9 @@ pub trait Api: Debug + Send + Sync {
     /// A generator for one task.
     fn fork_rng(&self) -> Rng;
 
+    /// The addresses at which the members listen, as far as this member knows them.
+    fn member_addresses(&self) -> Vec<SocketAddr>;
+
     /// Answers a request of the user that the request names. It must be one that ends in a whole response.
     fn respond(&self, request: Request) -> Responding;
 }

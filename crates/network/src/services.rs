@@ -16,6 +16,7 @@ use tokio_util::sync::DropGuard;
 
 use crate::dialer::Protocol;
 use crate::reporter::Reporter;
+use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Opens};
 
 mod datagrams;
@@ -146,7 +147,7 @@ impl Ports {
         let own: BTreeSet<IpAddr> =
             if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect();
         let room = room();
-        let wanted = wanted::wanted(view, self.address, &own, room);
+        let wanted = wanted::wanted(view, self.address, &own, &ReservedPorts::of(&self.plane), room);
         self.slots.retain(|door, slot| wanted.doors.get(door) == Some(&slot.behind));
         for (door, behind) in wanted.doors {
             let slot = self.slots.get(&door);
@@ -175,7 +176,7 @@ impl Ports {
         for (door, behind, owner) in clashes {
             let clash = (door, behind.service.clone());
             if !before.contains(&clash) {
-                self.clash(view, door, &behind, &owner).await;
+                self.clash(view, door, &behind, owner.as_ref()).await;
             }
             self.clashed.insert(clash);
         }
@@ -214,16 +215,14 @@ impl Ports {
         self.report(view, service, reason, message).await;
     }
 
-    /// Says once that a port is another service's.
-    async fn clash(&mut self, view: &View, door: Door, behind: &Behind, owner: &ObjectKey) {
-        let (namespace, name) = (&owner.namespace, &owner.name);
-        let message = format!(
-            "{} {} on {} is not opened: service {namespace}/{name} has it",
-            behind.purpose.name(),
-            door.port,
-            door.address
-        );
-        self.report(view, &behind.service, "PortAlreadyTaken", message).await;
+    /// Says once that a port is another service's, or reserved.
+    async fn clash(&mut self, view: &View, door: Door, behind: &Behind, owner: Option<&ObjectKey>) {
+        let (reason, why) = match owner {
+            Some(owner) => ("PortAlreadyTaken", format!("service {}/{} has it", owner.namespace, owner.name)),
+            None => ("PortReserved", "members keep it for SSH, the API or multicast DNS; choose another port".into()),
+        };
+        let message = format!("{} {} on {} is not opened: {why}", behind.purpose.name(), door.port, door.address);
+        self.report(view, &behind.service, reason, message).await;
     }
 
     async fn report(&mut self, view: &View, service: &ObjectKey, reason: &'static str, message: String) {

@@ -68,6 +68,10 @@ impl Api for Refusing {
         Rng::seeded(1)
     }
 
+    fn member_addresses(&self) -> Vec<SocketAddr> {
+        vec![([192, 0, 2, 2], 6443).into()]
+    }
+
     fn respond(&self, _request: Request) -> Responding {
         Box::pin(std::future::ready(Status::bad_request("nothing is written in this test").into()))
     }

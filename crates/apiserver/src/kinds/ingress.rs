@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
-use coracle_api::resources::INGRESS_CLASSES;
+use coracle_api::ingress::{CLASS_ANNOTATION, Claim, Hosts, host_is_taken};
+use coracle_api::resources::{INGRESS_CLASSES, INGRESSES};
 use coracle_api::{Cause, Status};
 use coracle_base::Now;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::ingress_class::check_reference;
@@ -18,8 +20,6 @@ use crate::validation::name::{dns_label, dns_subdomain, port_name, port_number, 
 #[derive(Debug)]
 struct IngressStrategy;
 
-/// The annotation that named the class before the field was there.
-const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The annotation of the class that Ingresses without one get.
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// How many hosts the table shows.
@@ -57,6 +57,14 @@ impl Strategy for IngressStrategy {
         Ok(())
     }
 
+    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        check_hosts(context, object, &Value::Null)
+    }
+
+    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        if context.subresource.is_empty() { check_hosts(context, object, old) } else { Ok(()) }
+    }
+
     fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
         let mut causes = Causes::new();
         if subresource == "status" {
@@ -84,6 +92,18 @@ impl Strategy for IngressStrategy {
             if tls { "80, 443" } else { "80" }.into(),
             table::age(object, now),
         ])
+    }
+}
+
+/// Refuses a newly claimed host of another namespace. The controller prefers the older Ingress, so an update of an old one would take the host.
+fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    let view = context.view;
+    let (hosts, _) = Hosts::of(view.list(&INGRESS_CLASSES, None), view.list(&INGRESSES, None), |one| view.decode(one));
+    let [new, old] = [object, old].map(|value| Claim::deserialize(value).unwrap_or_default());
+    let (metadata, added) = (&object["metadata"], &hosts.claimed_by(&new) - &hosts.claimed_by(&old));
+    match added.into_iter().find(|host| !hosts.allows(host, text(metadata, "namespace"))) {
+        Some(host) => Err(Status::forbidden(&INGRESSES, text(metadata, "name"), host_is_taken(host))),
+        None => Ok(()),
     }
 }
 

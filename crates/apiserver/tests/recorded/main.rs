@@ -12,6 +12,7 @@ mod external_ips;
 mod extras;
 mod harness;
 mod hostile;
+mod ingress_hosts;
 mod jobs;
 mod kinds;
 mod masking;

@@ -10,8 +10,10 @@ use coracle_store::View;
 use serde::Deserialize;
 
 use super::guests::is_reachable;
-use super::{Addresses, PodPort, Protocol, ServicePort, Via, WhileEnding};
+use super::{PodPort, Protocol, ServicePort, Via, WhileEnding};
+use crate::DataPlane;
 use crate::dns::names::dash;
+use crate::reserved::ReservedPorts;
 
 /// How long a client stays with a pod where its service does not say: three hours, Kubernetes' default.
 const AFFINITY_SECONDS: u64 = 10_800;
@@ -281,7 +283,7 @@ pub(crate) fn service_at(view: &View, address: IpAddr) -> Option<ObjectKey> {
 
 /// The service that an address from outside leads to at a port.
 pub(super) fn service_outside(
-    addresses: &Addresses,
+    plane: &DataPlane,
     view: &View,
     address: IpAddr,
     port: u16,
@@ -291,7 +293,9 @@ pub(super) fn service_outside(
         let mut ports = service.spec.ports.iter().flatten();
         ports.any(|spec| spec.port == Some(port) && spec.protocol() == Some(protocol))
     };
-    addresses.services(view, address).into_iter().find(|key| service(view, key).is_some_and(|service| leads(&service)))
+    let mut services = plane.addresses.services(view, address).into_iter();
+    let found = services.find(|key| service(view, key).is_some_and(|service| leads(&service)));
+    found.filter(|_| !ReservedPorts::of(plane).covers(plane, view, (address, port).into(), protocol))
 }
 
 /// The address of a service; a headless one has none.

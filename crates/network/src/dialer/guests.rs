@@ -64,7 +64,7 @@ pub fn datagrams_from_pod<'a>(
         };
         let meant = match endpoints::service_at(&view, to.ip()) {
             Some(key) => service(key, Via::Inside(node_of(&view, from))),
-            None => match endpoints::service_outside(&plane.addresses, &view, to.ip(), to.port(), Protocol::Udp) {
+            None => match endpoints::service_outside(plane, &view, to.ip(), to.port(), Protocol::Udp) {
                 Some(key) => service(key, Via::Anyhow),
                 None => Meant::Address(to, end.clone()),
             },

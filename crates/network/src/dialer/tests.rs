@@ -14,7 +14,7 @@ use crate::testing::{plane, view_of};
 
 /// The node `here` is of this process, `there` of another member. These pods refuse.
 #[derive(Clone, Debug, Default)]
-struct World {
+pub(crate) struct World {
     refusing: BTreeSet<String>,
 }
 
@@ -114,6 +114,20 @@ async fn reached(plane: &Arc<DataPlane>) -> String {
             said
         }
         Err(error) => error.0,
+    }
+}
+
+#[test]
+fn a_members_own_ports_lead_to_no_service() {
+    let service = json!({"kind": "Service", "metadata": {"name": "web", "namespace": "shop"},
+        "spec": {"externalIPs": ["192.0.2.7"], "ports": [{"port": 22}, {"port": 80}, {"port": 6443}]},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.2"}]}}});
+    let plane = plane(view_of(&[service]), World::default(), None);
+    for (to, is_service) in
+        [("192.0.2.2:22", false), ("192.0.2.2:6443", false), ("192.0.2.2:80", true), ("192.0.2.7:22", true)]
+    {
+        let meant = meant(&plane, [10, 42, 0, 9].into(), to.parse().unwrap(), Protocol::Tcp);
+        assert_eq!(matches!(meant, Meant::Service(_)), is_service, "{to}");
     }
 }
 

@@ -1,7 +1,8 @@
 //! The inputs of the rules, over the view of a store. The rules themselves are tried end to end.
 
 use super::*;
-use crate::testing::view_of;
+use crate::dialer::tests::World;
+use crate::testing::{self, view_of};
 
 fn node(name: &str, range: &str, boot: &str, address: &str) -> Value {
     json!({"kind": "Node", "metadata": {"name": name}, "spec": {"podCIDR": range}, "status": {
@@ -29,5 +30,17 @@ fn containers_of_all_nodes_that_booted_with_this_one_are_reached_without_us() {
 fn external_addresses_lead_into_the_cluster_by_their_ports() {
     let view = view_of(&[json!({"kind": "Service", "metadata": {"name": "web", "namespace": "shop"}, "spec": {
         "externalIPs": ["192.0.2.7", "fd00::7"], "ports": [{"port": 80}, {"port": 443}]}})]);
-    assert_eq!(external(&view), [("192.0.2.7".parse().unwrap(), 80), ("192.0.2.7".parse().unwrap(), 443)]);
+    let plane = testing::plane(view.clone(), World::default(), None);
+    assert_eq!(external(&plane, &view), [("192.0.2.7".parse().unwrap(), 80), ("192.0.2.7".parse().unwrap(), 443)]);
+}
+
+#[test]
+fn no_rule_redirects_the_own_ports_of_a_member_or_a_node() {
+    let service = json!({"kind": "Service", "metadata": {"name": "web", "namespace": "shop"}, "spec": {
+        "externalIPs": ["127.0.0.1", "192.0.2.1", "192.0.2.2"],
+        "ports": [{"port": 22}, {"port": 6443}, {"port": 5353, "protocol": "UDP"}]}});
+    let view = view_of(&[service, node("a", "10.42.0.0/24", "x", "192.0.2.1")]);
+    let plane = testing::plane(view.clone(), World::default(), None);
+    assert_eq!(external(&plane, &view), []);
+    assert_eq!(datagrams(&plane, &view), BTreeSet::new());
 }

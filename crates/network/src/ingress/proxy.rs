@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version, header};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::path::normalize;
 use super::routes::{Routes, Target};
 use crate::DataPlane;
 use crate::dialer::{self, Protocol, ServicePort, Via};
@@ -68,7 +69,10 @@ async fn pass_on(
 ) -> Result<Response<Body>, Refusal> {
     let host = host_of(&request).ok_or((StatusCode::BAD_REQUEST, "the request names no host".into()))?;
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(&*host, |(name, _)| name);
-    let target = routes.find(name, request.uri().path());
+    let path = normalized(request.uri())
+        .ok_or((StatusCode::BAD_REQUEST, "the path has hidden dot segments or a broken escape".into()))?;
+    let target = routes.find(name, path.path());
+    *request.uri_mut() = path.into();
     let target = target.ok_or((StatusCode::NOT_FOUND, "no Ingress has this host and path".into()))?;
     let to = service_port(plane, target, client.address)?;
     let unavailable =
@@ -94,6 +98,12 @@ async fn pass_on(
     head.version = Version::default();
     drop_hop_by_hop(&mut head.headers);
     Ok(Response::from_parts(head, Body::new(body)))
+}
+
+/// The normalized path of a request, with its query.
+fn normalized(uri: &Uri) -> Option<PathAndQuery> {
+    let query = uri.query().map_or_else(String::new, |query| format!("?{query}"));
+    (normalize(uri.path())? + &query).try_into().ok()
 }
 
 /// The host that is asked for, with the port where one is named.
@@ -187,6 +197,12 @@ mod tests {
             assert_eq!(headers[name], value, "{name}");
         }
         assert!(!headers.contains_key("forwarded") && !headers.contains_key("x-mine"));
+    }
+
+    #[test]
+    fn the_backend_gets_the_path_that_the_rules_saw_and_the_query_as_it_came() {
+        let uri = "https://shop.example/public/%2e%2e/admin?next=../%zz".parse().unwrap();
+        assert_eq!(normalized(&uri).unwrap(), "/admin?next=../%zz");
     }
 
     #[test]

@@ -2,35 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_api::ingress::{Hosts, host_is_taken, wildcard_of};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES};
 use coracle_api::{ObjectKey, Uid};
 use coracle_store::View;
 use serde::Deserialize;
 
+use super::path::comparable;
 use crate::dialer;
-
-/// The controller of the classes that are served here.
-pub(crate) const CONTROLLER: &str = "coracle.dev/ingress";
-/// The annotation that named the class before the field was there.
-const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Ingress {
-    metadata: Meta,
     spec: Spec,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Meta {
-    annotations: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
-    ingress_class_name: Option<String>,
     default_backend: Option<Backend>,
     rules: Option<Vec<Rule>>,
     tls: Option<Vec<Tls>>,
@@ -87,6 +76,8 @@ struct BackendPort {
 /// Where a request goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
+    /// The namespace of the Ingress.
+    namespace: String,
     /// The service; `None` where the backend is no service, and cannot be served.
     pub(crate) service: Option<ObjectKey>,
     /// Its port, by number or name.
@@ -95,7 +86,8 @@ pub(crate) struct Target {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Route {
-    path: String,
+    /// In the form of [`comparable`].
+    path: Vec<u8>,
     is_exact: bool,
     target: Target,
 }
@@ -114,7 +106,11 @@ pub(crate) struct Fault {
 pub(crate) struct Routes {
     /// By host, the wildcards with their star; the rules of an empty one are for all.
     hosts: BTreeMap<String, Vec<Route>>,
-    fallback: Option<Target>,
+    /// The default backends, by the hosts of their Ingresses. The empty host has the one for all other requests.
+    defaults: BTreeMap<String, Target>,
+    owners: Hosts,
+    /// Hosts of rules that a certificate covers without naming them. They enter `secrets` last.
+    covered: Vec<(String, ObjectKey)>,
     /// The Secret with a host's certificate.
     pub(crate) secrets: BTreeMap<String, ObjectKey>,
     /// The Ingresses that are served.
@@ -126,25 +122,17 @@ pub(crate) struct Routes {
 impl Routes {
     /// The routes of a view.
     pub(crate) fn of(view: &View) -> Self {
-        let classes: BTreeSet<String> = view
-            .list(&INGRESS_CLASSES, None)
-            .filter(|class| class.value(None)["spec"]["controller"] == CONTROLLER)
-            .map(|class| class.key().name.to_string())
-            .collect();
-        let mut all: Vec<_> =
-            view.list(&INGRESSES, None).filter(|o| o.metadata().deletion_timestamp.is_none()).collect();
+        let (owners, served) =
+            Hosts::of(view.list(&INGRESS_CLASSES, None), view.list(&INGRESSES, None), |one| view.decode(one));
+        let mut routes = Self { owners, ..Self::default() };
         // The older of two conflicting Ingresses wins.
-        all.sort_by_key(|object| (object.metadata().creation_timestamp, object.key().clone()));
-        let mut routes = Self::default();
-        for object in all {
+        for object in served {
             let Some(ingress) = view.decode::<Ingress>(object) else { continue };
-            let annotations = ingress.metadata.annotations.as_ref();
-            let annotated = annotations.and_then(|annotations| annotations.get(CLASS_ANNOTATION));
-            let class = ingress.spec.ingress_class_name.as_ref().or(annotated);
-            if class.is_some_and(|class| classes.contains(class)) {
-                routes.ingresses.push(object.key().clone());
-                routes.add(view, object.key(), object.metadata().uid.as_ref(), &ingress.spec);
-            }
+            routes.ingresses.push(object.key().clone());
+            routes.add(view, object.key(), object.metadata().uid.as_ref(), &ingress.spec);
+        }
+        for (host, secret) in std::mem::take(&mut routes.covered) {
+            routes.secrets.entry(host).or_insert(secret);
         }
         for host in routes.hosts.values_mut() {
             // Exact paths first, then the longest; of equal ones the first that came.
@@ -154,7 +142,10 @@ impl Routes {
     }
 
     fn add(&mut self, view: &View, ingress: &ObjectKey, uid: Option<&Uid>, spec: &Spec) {
-        let mut faults = Vec::new();
+        let named: BTreeSet<&str> = spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref()).collect();
+        let (own_hosts, taken): (Vec<&str>, Vec<&str>) =
+            named.into_iter().partition(|host| self.owners.allows(host, &ingress.namespace));
+        let mut faults: Vec<_> = taken.into_iter().map(|host| ("HostAlreadyClaimed", host_is_taken(host))).collect();
         let mut target = |backend: &Backend| {
             let target = target_of(ingress, backend);
             faults.extend(fault_of(view, &target));
@@ -162,7 +153,9 @@ impl Routes {
         };
         if let Some(backend) = &spec.default_backend {
             let target = target(backend);
-            self.fallback.get_or_insert(target);
+            for host in own_hosts.iter().copied().chain([""]) {
+                self.defaults.entry(host.to_owned()).or_insert_with(|| target.clone());
+            }
         }
         let paths = || spec.rules.iter().flatten().filter_map(|rule| rule.http.as_ref()?.paths.as_ref()).flatten();
         let mut expressions = Vec::new();
@@ -181,7 +174,7 @@ impl Routes {
             let routes = self.hosts.entry(host).or_default();
             let paths = rule.http.iter().flat_map(|http| http.paths.iter().flatten());
             routes.extend(paths.map(|rule| Route {
-                path: rule.path.clone().unwrap_or_else(|| "/".into()),
+                path: comparable(rule.path.as_deref().unwrap_or("/")),
                 is_exact: rule.path_type.as_deref() == Some("Exact"),
                 target: target(&rule.backend),
             }));
@@ -195,14 +188,17 @@ impl Routes {
                     format!("Secret {name:?} is not there: its hosts are served with the default certificate");
                 faults.push(("SecretNotFound", message));
             }
-            let of_rules = || spec.rules.iter().flatten().filter_map(|rule| rule.host.as_ref());
-            let hosts: Vec<&String> = match &tls.hosts {
-                Some(hosts) if !hosts.is_empty() => hosts.iter().collect(),
-                _ => of_rules().collect(),
-            };
-            for host in hosts {
-                self.secrets.entry(host.to_lowercase()).or_insert_with(|| secret.clone());
+            let listed: BTreeSet<&str> = tls.hosts.iter().flatten().map(String::as_str).collect();
+            // The Ingress's own hosts get its certificate by name, so that another namespace's wildcard does not replace it.
+            let is_covered =
+                |host: &&str| listed.is_empty() || wildcard_of(host).is_some_and(|all| listed.contains(&*all));
+            let covered: Vec<&str> = own_hosts.iter().copied().filter(is_covered).collect();
+            for host in listed.iter().map(|host| host.to_lowercase()) {
+                if self.owners.allows(&host, &ingress.namespace) {
+                    self.secrets.entry(host).or_insert_with(|| secret.clone());
+                }
             }
+            self.covered.extend(covered.into_iter().map(|host| (host.to_owned(), secret.clone())));
         }
         let (ingress, uid) = (ingress.clone(), uid.cloned());
         self.faults.extend(faults.into_iter().map(|(reason, message)| Fault {
@@ -233,38 +229,37 @@ impl Routes {
         }
     }
 
-    /// Where a request for a host and a path goes.
+    /// The backend for a host and a normalized path. Only its owner's Ingresses count for a host, also among wildcards and defaults.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<&Target> {
-        let host = host.to_lowercase();
-        let wildcard = host.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        let candidates = [Some(host), wildcard, Some(String::new())];
-        candidates
-            .into_iter()
-            .flatten()
-            .find_map(|host| self.hosts.get(&host)?.iter().find(|route| route.is_met(path)))
-            .map(|route| &route.target)
-            .or(self.fallback.as_ref())
+        let (host, path) = (host.trim_end_matches('.').to_lowercase(), comparable(path));
+        let wildcard = wildcard_of(&host);
+        let names = || [Some(&*host), wildcard.as_deref(), Some("")].into_iter().flatten();
+        let routes = names().filter_map(|name| self.hosts.get(name)).flatten().filter(|route| route.is_met(&path));
+        let mut targets = routes.map(|route| &route.target).chain(names().filter_map(|name| self.defaults.get(name)));
+        let owner = self.owners.owner(&host);
+        targets.find(|target| owner.is_none_or(|owner| owner == target.namespace))
     }
 }
 
 impl Route {
     /// Whether a path is meant: exactly, or element by element.
-    fn is_met(&self, path: &str) -> bool {
+    fn is_met(&self, path: &[u8]) -> bool {
         if self.is_exact {
             return path == self.path;
         }
-        let prefix = self.path.trim_end_matches('/');
-        path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        let prefix = self.path.strip_suffix(b"/").unwrap_or(&self.path);
+        path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
     }
 }
 
 fn target_of(ingress: &ObjectKey, backend: &Backend) -> Target {
-    let Some(service) = &backend.service else { return Target { service: None, port: String::new() } };
+    let namespace = ingress.namespace.to_string();
+    let Some(service) = &backend.service else { return Target { namespace, service: None, port: String::new() } };
     let port = match (&service.port.name, service.port.number) {
         (Some(name), _) if !name.is_empty() => name.clone(),
         (_, number) => number.unwrap_or_default().to_string(),
     };
-    Target { service: Some(ObjectKey::new(SERVICES, &ingress.namespace, &service.name)), port }
+    Target { namespace, service: Some(ObjectKey::new(SERVICES, &ingress.namespace, &service.name)), port }
 }
 
 fn fault_of(view: &View, target: &Target) -> Option<(&'static str, String)> {

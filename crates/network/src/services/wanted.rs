@@ -9,6 +9,7 @@ use coracle_api::resources::SERVICES;
 use coracle_store::View;
 
 use crate::dialer::{Protocol, Service};
+use crate::reserved::ReservedPorts;
 
 /// A port of this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,14 +59,20 @@ pub(super) struct Behind {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) doors: BTreeMap<Door, Behind>,
-    /// The port, the service that does not get it, and the service that has it.
-    pub(super) clashes: Vec<(Door, Behind, ObjectKey)>,
+    /// The port, the service that does not get it, and the service that has it. `None`: the port is reserved.
+    pub(super) clashes: Vec<(Door, Behind, Option<ObjectKey>)>,
     /// The services that do not get all their ports, because the machine has no room for more.
     pub(super) crowded_out: BTreeSet<ObjectKey>,
 }
 
 /// The ports that all Services want, given the node-port address and the machine's addresses. At most `room` ports are wanted.
-pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>, room: usize) -> Wanted {
+pub(super) fn wanted(
+    view: &View,
+    address: IpAddr,
+    own: &BTreeSet<IpAddr>,
+    reserved: &ReservedPorts,
+    room: usize,
+) -> Wanted {
     let mut wishes = Vec::new();
     for object in view.list(&SERVICES, None) {
         if object.metadata().deletion_timestamp.is_some() {
@@ -82,10 +89,11 @@ pub(super) fn wanted(view: &View, address: IpAddr, own: &BTreeSet<IpAddr>, room:
     let mut wanted = Wanted::default();
     for (_, door, behind) in wishes {
         match wanted.doors.get(&door) {
+            None if reserved.has(door.port, door.protocol) => wanted.clashes.push((door, behind, None)),
             None if wanted.doors.len() >= room => drop(wanted.crowded_out.insert(behind.service)),
             None => drop(wanted.doors.insert(door, behind)),
             Some(owner) if owner.service == behind.service => {}
-            Some(owner) => wanted.clashes.push((door, behind, owner.service.clone())),
+            Some(owner) => wanted.clashes.push((door, behind, Some(owner.service.clone()))),
         }
     }
     wanted

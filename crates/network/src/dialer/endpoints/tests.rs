@@ -220,7 +220,13 @@ fn addresses_outside_lead_to_the_service_that_has_them_and_the_port() {
     service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.8"}]}});
     let view = view(&[service], &[]);
     let at = |address: &str, port| {
-        service_outside(&Addresses::default(), &view, address.parse().unwrap(), port, Protocol::Tcp)
+        service_outside(
+            &crate::testing::plane(view.clone(), crate::dialer::tests::World::default(), None),
+            &view,
+            address.parse().unwrap(),
+            port,
+            Protocol::Tcp,
+        )
     };
     let key = Some(ObjectKey::new(SERVICES, "shop", "web"));
     assert_eq!([at("192.0.2.7", 80), at("192.0.2.8", 80)], [key.clone(), key]);

@@ -1,5 +1,6 @@
 //! Requests and where they go, over the view of a store.
 
+use coracle_api::ingress::{CLASS_ANNOTATION, CONTROLLER, SHARED_HOSTS};
 use serde_json::{Value, json};
 
 use super::*;
@@ -80,6 +81,69 @@ fn of_two_that_want_the_same_the_older_has_it() {
     let spec = |service: &str| json!({"ingressClassName": "coracle", "rules": [rule("h.example", &[("/", "Prefix", service)])]});
     let routes = routes(&[ingress("a", "09", spec("a")), ingress("b", "01", spec("b"))]);
     check(&routes, "h.example", "/", Some("b"));
+}
+
+/// An Ingress of the namespace `intruder`, with the Service `x` behind every rule.
+fn intruder(created: &str, hosts: &[&str]) -> Value {
+    let rules: Vec<_> = hosts.iter().map(|host| rule(host, &[("/login", "Exact", "x")])).collect();
+    let tls = json!([{"hosts": ["shop.example", "*.example"], "secretName": "x"}]);
+    let spec = json!({"ingressClassName": "coracle", "defaultBackend": backend("x"), "rules": rules, "tls": tls});
+    let mut ingress = ingress("i", created, spec);
+    ingress["metadata"]["namespace"] = "intruder".into();
+    ingress
+}
+
+fn shop(created: &str) -> Value {
+    let (rule, tls) =
+        (rule("shop.example", &[("/api", "Prefix", "a")]), json!({"hosts": ["*.example"], "secretName": "a"}));
+    ingress("i", created, json!({"ingressClassName": "coracle", "rules": [rule], "tls": [tls]}))
+}
+
+#[test]
+fn no_rule_default_backend_or_certificate_of_another_namespace_counts_for_a_host() {
+    for (created, hosts) in [("09", &["shop.example"][..]), ("01", &["*.example"]), ("01", &[""]), ("01", &[])] {
+        let routes = routes(&[shop("05"), intruder(created, hosts)]);
+        for host in ["shop.example", "SHOP.example."] {
+            check(&routes, host, "/api", Some("a"));
+            check(&routes, host, "/login", None);
+        }
+        check(&routes, "other.example", "/login", Some("x"));
+        assert_eq!(&*routes.secrets["shop.example"].name, "a", "{hosts:?}");
+        let is_told = routes.faults.iter().any(|fault| fault.reason == "HostAlreadyClaimed");
+        assert_eq!(is_told, hosts == ["shop.example"]);
+    }
+}
+
+#[test]
+fn an_administrator_shares_a_host_by_an_annotation_of_the_class() {
+    for (shared, service) in
+        [("a.example, shop.example", Some("x")), ("*.example", Some("x")), ("*", Some("x")), ("a.example", None)]
+    {
+        let class = json!({"kind": "IngressClass", "metadata": {"name": "second", "annotations": {SHARED_HOSTS: shared}},
+            "spec": {"controller": CONTROLLER}});
+        check(&routes(&[class, shop("05"), intruder("09", &["shop.example"])]), "shop.example", "/login", service);
+    }
+}
+
+#[test]
+fn a_host_has_the_default_backend_of_its_own_ingress() {
+    let site = |name: &str, created| {
+        let rules = [rule(&format!("{name}.example"), &[("/api", "Prefix", "f")])];
+        ingress(name, created, json!({"ingressClassName": "coracle", "defaultBackend": backend(name), "rules": rules}))
+    };
+    let routes = routes(&[site("a", "01"), site("b", "02")]);
+    for (host, service) in [("a.example", "a"), ("b.example", "b"), ("other.example", "a")] {
+        check(&routes, host, "/", Some(service));
+    }
+}
+
+#[test]
+fn escapes_and_repeated_slashes_do_not_avoid_a_rule() {
+    let rules = [rule("h.example", &[("/", "Prefix", "a"), ("/admin/users", "Prefix", "b"), ("/a%20b", "Exact", "c")])];
+    let routes = routes(&[ingress("i", "00", json!({"ingressClassName": "coracle", "rules": rules}))]);
+    for (path, service) in [("/admin//users", "b"), ("/admin%2Fusers", "b"), ("/a%20b", "c")] {
+        check(&routes, "h.example", path, Some(service));
+    }
 }
 
 #[test]

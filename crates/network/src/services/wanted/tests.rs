@@ -26,7 +26,8 @@ fn service(name: &str, created: &str, spec: Value) -> Value {
 #[track_caller]
 fn check(services: &[Value], address: &str, expected: &[&str]) -> Wanted {
     let own = BTreeSet::from(["192.0.2.1".parse().unwrap()]);
-    let wanted = wanted(&view(services), address.parse().unwrap(), &own, usize::MAX);
+    let reserved = ReservedPorts { members: vec![([192, 0, 2, 2], 6443).into()] };
+    let wanted = wanted(&view(services), address.parse().unwrap(), &own, &reserved, usize::MAX);
     let one = |(door, behind): (&Door, &Behind)| {
         let protocol = if door.protocol == Protocol::Tcp { "tcp" } else { "udp" };
         let name = format!("{}:{}", behind.service.name, behind.port);
@@ -34,6 +35,16 @@ fn check(services: &[Value], address: &str, expected: &[&str]) -> Wanted {
     };
     assert_eq!(wanted.doors.iter().map(one).collect::<Vec<_>>(), expected);
     wanted
+}
+
+#[test]
+fn no_service_gets_the_port_of_ssh_or_of_a_member() {
+    let ports =
+        json!([{"port": 22}, {"port": 6443}, {"port": 5353, "protocol": "UDP"}, {"port": 22, "protocol": "UDP"}]);
+    let spec = json!({"type": "LoadBalancer", "externalIPs": ["192.0.2.1"], "ports": ports});
+    let open = ["udp 0.0.0.0:22 load balancer port web:22", "udp 192.0.2.1:22 external port web:22"];
+    let wanted = check(&[service("web", "00", spec)], "0.0.0.0", &open);
+    assert!(wanted.clashes.len() == 6 && wanted.clashes.iter().all(|(_, _, owner)| owner.is_none()));
 }
 
 #[test]
@@ -73,7 +84,7 @@ fn who_wants_a_port_that_an_older_service_has_does_not_get_it() {
         &["tcp 0.0.0.0:80 load balancer port b:80"],
     );
     let (door, behind, owner) = &wanted.clashes[0];
-    assert_eq!((door.port, &*behind.service.name, &*owner.name), (80, "a", "b"));
+    assert_eq!((door.port, &*behind.service.name, &*owner.as_ref().unwrap().name), (80, "a", "b"));
 }
 
 #[test]
@@ -96,7 +107,7 @@ fn external_addresses_of_this_machine_are_opened_where_node_ports_are_for_others
 fn the_youngest_service_loses_ports_when_the_machine_has_no_room() {
     let spec = |first: u16| json!({"type": "LoadBalancer", "ports": [{"port": first}, {"port": first + 1}]});
     let view = view(&[service("new", "02", spec(80)), service("old", "01", spec(90))]);
-    let wanted = wanted(&view, "127.0.0.1".parse().unwrap(), &BTreeSet::new(), 3);
+    let wanted = wanted(&view, "127.0.0.1".parse().unwrap(), &BTreeSet::new(), &ReservedPorts::default(), 3);
     assert_eq!(wanted.doors.keys().map(|door| door.port).collect::<Vec<_>>(), [80, 90, 91]);
     assert_eq!(wanted.crowded_out, BTreeSet::from([ObjectKey::new(SERVICES, "shop", "new")]));
 }

@@ -1,0 +1,121 @@
+//! The hosts of Ingresses, and the namespace that each belongs to. Admission and the Ingress controller share this rule.
+//!
+//! Kubernetes leaves conflicts between Ingresses to the controller. Without an owner, any namespace could take `/login` of any host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use crate::Object;
+
+/// The `spec.controller` of the IngressClasses that Coracle serves.
+pub const CONTROLLER: &str = "coracle.dev/ingress";
+/// The annotation that named an Ingress's class before `spec.ingressClassName` existed.
+pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+/// An annotation of an IngressClass: hosts that all namespaces may use, separated by commas. An entry is a host, a wildcard, or `*` for all.
+pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
+
+/// The fields of an Ingress that decide which hosts it claims.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Claim {
+    metadata: Meta,
+    spec: Spec,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Meta {
+    annotations: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    ingress_class_name: Option<String>,
+    rules: Option<Vec<Rule>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Rule {
+    host: Option<String>,
+}
+
+/// The Ingresses that Coracle serves, and the owners of their hosts.
+#[derive(Debug, Default)]
+pub struct Hosts {
+    classes: BTreeSet<String>,
+    shared: BTreeSet<String>,
+    /// The namespace of each host; a wildcard keeps its star.
+    owners: BTreeMap<String, String>,
+}
+
+impl Hosts {
+    /// Reads all IngressClasses and Ingresses; `decode` may use a cache. Also returns the served Ingresses, the oldest first.
+    pub fn of<'a>(
+        classes: impl Iterator<Item = &'a Arc<Object>>,
+        ingresses: impl Iterator<Item = &'a Arc<Object>>,
+        decode: impl Fn(&Arc<Object>) -> Option<Arc<Claim>>,
+    ) -> (Self, Vec<&'a Arc<Object>>) {
+        let mut hosts = Self::default();
+        for class in classes {
+            let value = class.value(None);
+            if value["spec"]["controller"] == CONTROLLER {
+                hosts.classes.insert(class.key().name.to_string());
+                let shared = value["metadata"]["annotations"][SHARED_HOSTS].as_str().unwrap_or_default();
+                hosts.shared.extend(shared.split(',').map(|host| host.trim().to_lowercase()));
+            }
+        }
+        let mut served: Vec<_> = ingresses.filter(|object| object.metadata().deletion_timestamp.is_none()).collect();
+        served.sort_by_key(|object| (object.metadata().creation_timestamp, object.key()));
+        served.retain(|object| {
+            let Some(claim) = decode(object).filter(|claim| hosts.serves(claim)) else { return false };
+            for host in hosts.claimed_by(&claim) {
+                hosts.owners.entry(host.to_owned()).or_insert_with(|| object.key().namespace.to_string());
+            }
+            true
+        });
+        (hosts, served)
+    }
+
+    /// The hosts of an Ingress's rules; none if another controller serves it. A rule without a host claims nothing.
+    pub fn claimed_by<'a>(&self, claim: &'a Claim) -> BTreeSet<&'a str> {
+        let rules = claim.spec.rules.iter().flatten().filter(|_| self.serves(claim));
+        rules.filter_map(|rule| rule.host.as_deref()).filter(|host| !host.is_empty()).collect()
+    }
+
+    /// The namespace that has a host in lower case, by its name or else by a wildcard. `None` for a free or shared host.
+    pub fn owner(&self, host: &str) -> Option<&str> {
+        let wildcard = wildcard_of(host).unwrap_or_default();
+        let is_shared = |entry: &str| !entry.is_empty() && self.shared.contains(entry);
+        if [host, &wildcard, "*"].into_iter().any(is_shared) {
+            return None;
+        }
+        self.owners.get(host).or_else(|| self.owners.get(&wildcard)).map(String::as_str)
+    }
+
+    /// Whether the Ingresses of a namespace may get requests for a host in lower case.
+    pub fn allows(&self, host: &str, namespace: &str) -> bool {
+        self.owner(host).is_none_or(|owner| owner == namespace)
+    }
+
+    fn serves(&self, claim: &Claim) -> bool {
+        let annotated = claim.metadata.annotations.as_ref().and_then(|all| all.get(CLASS_ANNOTATION));
+        claim.spec.ingress_class_name.as_ref().or(annotated).is_some_and(|class| self.classes.contains(class))
+    }
+}
+
+/// The wildcard that matches a host: `*.example.com` for `www.example.com`.
+pub fn wildcard_of(host: &str) -> Option<String> {
+    host.split_once('.').map(|(_, rest)| format!("*.{rest}"))
+}
+
+/// The message for a host of another namespace, with the remedy. It does not name that namespace, which the user may not see.
+pub fn host_is_taken(host: &str) -> String {
+    format!(
+        "host {host:?} belongs to another namespace; an administrator can share it with \
+         `kubectl annotate ingressclass coracle --overwrite '{SHARED_HOSTS}={host}'`"
+    )
+}

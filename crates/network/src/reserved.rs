@@ -1,0 +1,39 @@
+//! The ports of the members' machines that no Service gets. With them a Service could cut off the cluster or the machine's owner.
+
+use std::net::{IpAddr, SocketAddr};
+
+use coracle_store::View;
+
+use crate::DataPlane;
+use crate::dialer::Protocol;
+
+/// The TCP port of SSH.
+const SSH: u16 = 22;
+/// The UDP port of multicast DNS, by which members find each other after a move.
+const MULTICAST_DNS: u16 = 5353;
+
+/// The reserved ports, from the addresses at which the members listen.
+#[derive(Debug, Default)]
+pub(crate) struct ReservedPorts {
+    pub(crate) members: Vec<SocketAddr>,
+}
+
+impl ReservedPorts {
+    pub(crate) fn of(plane: &DataPlane) -> Self {
+        Self { members: plane.api.member_addresses().into_iter().chain(plane.api_address).collect() }
+    }
+
+    /// Whether a port is reserved on every member's machine.
+    pub(crate) fn has(&self, port: u16, protocol: Protocol) -> bool {
+        match protocol {
+            Protocol::Tcp => port == SSH || self.members.iter().any(|member| member.port() == port),
+            Protocol::Udp => port == MULTICAST_DNS,
+        }
+    }
+
+    /// Whether a destination is a reserved port of a member's machine. Other addresses have no reserved ports.
+    pub(crate) fn covers(&self, plane: &DataPlane, view: &View, to: SocketAddr, protocol: Protocol) -> bool {
+        let is_member = |address: IpAddr| self.members.iter().any(|member| member.ip() == address);
+        self.has(to.port(), protocol) && (is_member(to.ip()) || plane.addresses.is_node(view, to.ip()))
+    }
+}
