@@ -1,10 +1,11 @@
-//! The endurance run: an hour of three members under every kind of client, with crashing pods and hostile requests. Members are killed, suspended,
-//! and run out of disk.
+//! The endurance run: an hour of one or three members on small machines, under every kind of client, with crashing pods and hostile requests.
+//! Members are killed, suspended, lose their power and run out of disk. Guests take all that they can.
 //!
 //! `cargo test --workspace --test e2e -- endure --for 3m` runs it, and no run of the tests does. All the time, and at the end once more:
 //!
 //! - every acknowledged write is there, on every member; one without an answer is done or not (`writers.rs`);
 //! - every watch tells of every write once and in order, whichever members it goes through (`watchers.rs`);
+//! - no read misses an object that exists (`readers.rs`);
 //! - no process grows (`figures.rs`), and none ends but when this program ends it (`members.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,12 @@ use crate::harness::{Need, missing};
 
 mod faults;
 mod figures;
+mod greedy;
 mod hostile;
+mod machine;
 mod members;
 mod pods;
+mod readers;
 mod shared;
 mod stores;
 mod watchers;
@@ -45,22 +49,33 @@ pub(crate) const COMMAND: &str = "endure";
 /// The names of the members, and of their nodes.
 const NAMES: [&str; 3] = ["first", "second", "third"];
 /// The run's requirements on the machine.
-const NEEDS: [Need; 3] = [Need::Kubectl, Need::Program("prlimit"), Need::Members(3)];
+const NEEDS: [Need; 7] = [
+    Need::Kubectl,
+    Need::Root,
+    Need::Cgroups,
+    Need::Program("prlimit"),
+    Need::Program("mkfs.ext4"),
+    Need::Program("python3"),
+    Need::Members(3),
+];
 /// How long the members may take to answer when nothing fails any more.
 const HEALING: Duration = Duration::from_mins(1);
 /// The pause before the next try.
 const AGAIN: Duration = Duration::from_millis(200);
 /// The occurrences that a meaningful run must have.
-const HAPPENED: [&str; 5] =
-    ["writes acknowledged", "events of watches", "commands run", "lines of logs", "hostile requests refused"];
+const HAPPENED: [&str; 6] =
+    ["writes acknowledged", "reads", "events of watches", "commands run", "lines of logs", "hostile requests refused"];
 
-/// Runs three members under load while things fail, and looks whether anything is lost, grows or ends.
+/// Runs a cluster under load while things fail, and looks whether anything is lost, grows or ends.
 #[derive(Debug, Parser)]
 #[command(name = COMMAND)]
 struct Arguments {
     /// For how long: 90s, 3m or 1h. Growth is checked from 20 minutes on
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
     time: Duration,
+    /// How many members the cluster has
+    #[arg(long, value_name = "N", default_value = "3", value_parser = ["1", "3"])]
+    members: String,
     /// Repeat the choices of the run with this seed; their timing still differs
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
@@ -93,7 +108,7 @@ fn say(line: &str) {
 pub(crate) fn run() -> ExitCode {
     let arguments = Arguments::parse_from(std::env::args().skip(1));
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
-    say(&format!("{COMMAND} --for {}s --seed {seed}", arguments.time.as_secs()));
+    say(&format!("{COMMAND} --members {} --for {}s --seed {seed}", arguments.members, arguments.time.as_secs()));
     match endure(&arguments, seed) {
         Ok(()) => {
             say("Nothing broke.");
@@ -118,7 +133,7 @@ fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
     let folder = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
     let program = folder.path().join("coracle");
     std::fs::copy(&original, &program).map_err(|error| format!("{} cannot be copied: {error}", original.display()))?;
-    let mut members = Members::start(&program)?;
+    let mut members = Members::start(&program, if arguments.members == "1" { 1 } else { NAMES.len() })?;
     let result = Run::begin(&runtime, &members).and_then(|run| run.go(arguments, seed, &mut members));
     result.map_err(|why| format!("{why}; the files of the members are in {}", members.keep_files()))
 }
@@ -140,14 +155,18 @@ impl<'a> Run<'a> {
                 done(&cluster.coracle(&["image", "import", &name, "module.wat"]))?;
             }
         }
-        let servers = members.clusters().each_ref().map(|cluster| {
+        let servers = members.clusters().iter().map(|cluster| {
             Server::new(cluster.address(), runtime.block_on(connect_without_retries(&cluster.kubeconfig())))
         });
-        let run = Self { runtime, shared: Arc::new(Shared::new(servers)) };
+        let run = Self { runtime, shared: Arc::new(Shared::new(servers.collect())) };
         let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         let namespaces = [writers::NAMESPACE, hostile::NAMESPACE].map(|name| ("/api/v1/namespaces", namespace(name)));
         for (path, object) in namespaces.into_iter().chain(pods::manifests()) {
             run.create(path, &object)?;
+        }
+        run.create(readers::COLLECTION, &json!({"metadata": {"name": readers::NAME}}))?;
+        for server in &run.shared.servers {
+            runtime.block_on(present(server, readers::COLLECTION))?;
         }
         Ok(run)
     }
@@ -234,8 +253,9 @@ impl<'a> Run<'a> {
         let writers = (0..arguments.clients)
             .map(|id| self.spawn(Writer::new(shared(), seeds.u64(..), id, told.clone()).run(rest)))
             .collect();
-        self.runtime.spawn(stores::report(shared(), members.clusters()[0].pid()));
+        self.runtime.spawn(stores::report(shared(), members.figures().process_of(0)));
         let home = members.clusters()[0].directory();
+        self.spawn(readers::read(shared(), seeds.fork()));
         self.spawn(pods::change(shared(), seeds.fork()));
         for _ in 0..arguments.clients {
             self.spawn(pods::command(shared(), seeds.fork(), home.to_owned()));

@@ -7,8 +7,9 @@ use fastrand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
 
+use super::greedy::{self, Greed};
 use super::members::Members;
-use super::shared::{Phase, Shared, clock};
+use super::shared::{JSON, Phase, Shared, clock};
 use super::{NAMES, say, say_figures};
 
 /// How long a member sleeps, in seconds. Of a short run that is a part.
@@ -17,13 +18,17 @@ const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
 const QUIET: std::ops::RangeInclusive<u64> = 3..=20;
 /// How long it may take until a member leads while all members run.
 const ELECTION: Duration = Duration::from_mins(1);
+/// How long a shortage lasts before and after the member's restart, in seconds.
+const SHORTAGE: std::ops::RangeInclusive<u64> = 5..=12;
+/// How long a change of the greedy guests may take.
+const CHANGE: Duration = Duration::from_mins(2);
 /// The interval between reports, so that an interrupted run leaves its figures.
 const REPORT: Duration = Duration::from_mins(5);
 /// The interval between checks of the processes.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// Everything that happens, as often as it comes in a round.
-const ROUND: [Fault; 9] = [
+const ROUND: [Fault; 14] = [
     Fault::LeaderKilled,
     Fault::LeaderKilled,
     Fault::LeaderKilled,
@@ -31,7 +36,12 @@ const ROUND: [Fault; 9] = [
     Fault::Asleep,
     Fault::Asleep,
     Fault::Alone,
+    Fault::PowerCut,
+    Fault::PowerCut,
     Fault::DiskFull,
+    Fault::Greedy(Greed::Memory),
+    Fault::Greedy(Greed::Disk),
+    Fault::Greedy(Greed::Descriptors),
     Fault::Stopped,
 ];
 
@@ -43,7 +53,12 @@ enum Fault {
     Asleep,
     /// The same, and another member is killed meanwhile: the third is alone, and nothing can be written.
     Alone,
+    /// A member is killed, and its disk forgets all unsynced writes.
+    PowerCut,
+    /// Another program fills a member's disk, and the member restarts meanwhile.
     DiskFull,
+    /// A DaemonSet takes all that it can, and a member restarts meanwhile.
+    Greedy(Greed),
     /// In good order, as for an upgrade.
     Stopped,
 }
@@ -72,7 +87,7 @@ impl Faults<'_> {
                 round = ROUND.to_vec();
                 self.rng.shuffle(&mut round);
             }
-            if let Some(fault) = round.pop().filter(|_| self.goes_on()) {
+            if let Some(fault) = round.pop().filter(|fault| self.goes_on() && self.suits(*fault)) {
                 self.let_happen(fault)?;
             }
         }
@@ -83,12 +98,26 @@ impl Faults<'_> {
         self.shared.phase() == Phase::Load && self.shared.elapsed() < self.time
     }
 
+    /// A node under disk pressure refuses pods for five minutes. So disks fill only in the middle of a run.
+    fn suits(&self, fault: Fault) -> bool {
+        let is_middle = (self.time / 3..self.time * 2 / 3).contains(&self.shared.elapsed());
+        match fault {
+            Fault::FollowerKilled | Fault::Alone => !self.is_single(),
+            Fault::DiskFull | Fault::Greedy(Greed::Disk) => is_middle,
+            _ => true,
+        }
+    }
+
+    fn is_single(&self) -> bool {
+        self.shared.servers.len() == 1
+    }
+
     fn let_happen(&mut self, fault: Fault) -> Result<(), String> {
-        // The first is never killed.
-        let other = self.rng.usize(1..3);
+        // The first of three is never killed.
+        let other = if self.is_single() { 0 } else { self.rng.usize(1..3) };
         match fault {
             Fault::LeaderKilled => {
-                let leader = self.leader_to_kill()?;
+                let leader = if self.is_single() { 0 } else { self.leader_to_kill()? };
                 self.tell(leader, "which leads, is killed");
                 self.shared.count("leaders killed");
                 self.members.kill(leader)?;
@@ -101,15 +130,28 @@ impl Faults<'_> {
                 self.back(other)
             }
             Fault::Asleep => {
-                let place = self.rng.usize(..3);
+                let place = self.rng.usize(..self.shared.servers.len());
                 self.asleep(place, None)
             }
             Fault::Alone => self.asleep(3 - other, Some(other)),
+            Fault::PowerCut => {
+                self.tell(other, "loses its power");
+                self.shared.count("power cuts");
+                self.members.kill(other)?;
+                self.members.machine(other).cut_power()?;
+                self.back(other)
+            }
+            Fault::Greedy(greed) => self.greedy(other, greed),
             Fault::DiskFull => {
                 self.tell(other, "has a full disk");
                 self.shared.count("disks full");
-                self.members.fill_disk(other)?;
-                self.back(other)
+                self.members.machine(other).fill_disk()?;
+                self.rest(SHORTAGE)?;
+                self.members.kill(other)?;
+                self.members.machine(other).fill_disk()?;
+                self.back(other)?;
+                self.rest(SHORTAGE)?;
+                self.members.machine(other).free_disk()
             }
             Fault::Stopped => {
                 self.tell(other, "is stopped");
@@ -127,6 +169,52 @@ impl Faults<'_> {
         }
         self.members.begin_again(place);
         self.members.until_up(place)
+    }
+
+    /// Runs a DaemonSet of greedy guests, restarts a member under it, and deletes it.
+    fn greedy(&mut self, place: usize, greed: Greed) -> Result<(), String> {
+        self.tell(place, &format!("restarts while guests take all {}", greed.name()));
+        self.members.figures().pause(true);
+        self.until("POST", greedy::DAEMON_SETS, &greed.daemon_set(), |code, _| matches!(code, 201 | 409))?;
+        self.rest(SHORTAGE)?;
+        let has_run = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].is_string();
+        let pods = self.until("GET", greedy::PODS, &Value::Null, |code, _| code == 200)?;
+        let ran = pods["items"].as_array().into_iter().flatten().filter(|pod| has_run(pod)).count();
+        self.shared.add("greedy guests seen running", ran as u64);
+        self.members.kill(place)?;
+        self.back(place)?;
+        self.rest(SHORTAGE)?;
+        let path = format!("{}/{}", greedy::DAEMON_SETS, greed.name());
+        self.until("DELETE", &path, &Value::Null, |code, _| matches!(code, 200 | 404))?;
+        self.until("GET", greedy::PODS, &Value::Null, |_, list| list["items"].as_array().is_some_and(Vec::is_empty))?;
+        self.members.figures().pause(false);
+        Ok(())
+    }
+
+    /// Repeats a request to the first member until its status and body are right, and returns the body.
+    fn until(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: &Value,
+        is_right: fn(u16, &Value) -> bool,
+    ) -> Result<Value, String> {
+        let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+        let deadline = Instant::now() + CHANGE;
+        loop {
+            let answer = self.runtime.block_on(self.shared.servers[0].ask(method, path, JSON, body.clone()));
+            if let Ok(answer) = &answer {
+                let value = serde_json::from_str(&answer.text).unwrap_or_default();
+                if is_right(answer.code, &value) {
+                    return Ok(value);
+                }
+            }
+            self.members.check()?;
+            if Instant::now() > deadline {
+                return Err(format!("{method} {path} has not succeeded within {CHANGE:?}: {answer:?}"));
+            }
+            sleep(LOOK);
+        }
     }
 
     fn asleep(&mut self, place: usize, killed: Option<usize>) -> Result<(), String> {

@@ -32,6 +32,7 @@ struct Sample {
 struct Kept {
     processes: [AtomicU32; 3],
     samples: Mutex<Vec<Sample>>,
+    is_paused: AtomicBool,
     ended: AtomicBool,
 }
 
@@ -49,7 +50,9 @@ impl Figures {
         let looking = Arc::clone(&kept);
         let thread = thread::spawn(move || {
             while !looking.ended.load(Ordering::Relaxed) {
-                looking.look(began.elapsed());
+                if !looking.is_paused.load(Ordering::Relaxed) {
+                    looking.look(began.elapsed());
+                }
                 thread::sleep(INTERVAL);
             }
         });
@@ -59,6 +62,17 @@ impl Figures {
     /// A member has this process from now on; zero for none.
     pub(super) fn note(&self, member: usize, process: u32) {
         self.kept.processes[member].store(process, Ordering::Relaxed);
+    }
+
+    /// A function that returns the member's present process.
+    pub(super) fn process_of(&self, member: usize) -> impl Fn() -> u32 + use<> {
+        let kept = Arc::clone(&self.kept);
+        move || kept.processes[member].load(Ordering::Relaxed)
+    }
+
+    /// Takes no samples while `is_paused`. A greedy guest's memory and files are no growth of its member.
+    pub(super) fn pause(&self, is_paused: bool) {
+        self.kept.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// A line a member, and the resources that have grown.
@@ -73,6 +87,9 @@ impl Figures {
         let mut grown = Vec::new();
         for (member, name) in NAMES.iter().enumerate() {
             let own: Vec<&Sample> = samples.iter().filter(|sample| sample.member == member).collect();
+            if own.is_empty() {
+                continue;
+            }
             let mut processes: Vec<u32> = own.iter().map(|sample| sample.process).collect();
             processes.dedup();
             let _ = write!(table, "{name:8} {:>9}", processes.len());

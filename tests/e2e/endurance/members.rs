@@ -1,14 +1,15 @@
-//! Three members, each a process of its own, and the operations on them.
+//! One or three members, each a process on a small machine, and the operations on them.
 //!
-//! A process ends when this module ends it, and at no other time. The first member is never killed, so that it shows any growth.
+//! A process ends when this module ends it, and at no other time. The first of three members is never killed, so that it shows any growth.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
+use std::process::ExitStatus;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::NAMES;
 use super::figures::Figures;
+use super::machine::Machine;
 use crate::harness::{Cluster, Ran};
 
 /// How long a start may take, and an end.
@@ -16,31 +17,29 @@ const START: Duration = Duration::from_mins(2);
 const END: Duration = Duration::from_mins(1);
 /// The polling interval.
 const LOOK: Duration = Duration::from_millis(100);
-/// A program that goes on when a file may not grow: writes fail then, as they do on a full disk.
-const RUN: &str = "trap '' XFSZ; exec \"$0\" \"$@\"";
-/// The bytes that a member with a full disk may still print.
-const LAST_WORDS: usize = 64 << 10;
 /// The text in the program's log that marks an internal defect.
 const DEFECT: &str = "a defect";
 
 /// The processes.
 pub(super) struct Members {
-    clusters: [Cluster; 3],
+    clusters: Vec<Cluster>,
+    machines: Vec<Machine>,
     program: PathBuf,
     figures: Figures,
 }
 
 impl Members {
-    /// Starts three members that vote.
-    pub(super) fn start(program: &Path) -> Result<Self, String> {
-        let clusters = [(); 3].map(|()| Cluster::elsewhere());
-        let mut members = Self { clusters, program: program.to_owned(), figures: Figures::begin() };
-        let listen = members.clusters.each_ref().map(|cluster| format!("{}:0", cluster.ip()));
+    /// Starts this many members that vote.
+    pub(super) fn start(program: &Path, count: usize) -> Result<Self, String> {
+        let clusters: Vec<_> = (0..count).map(|_| Cluster::elsewhere()).collect();
+        let machines = clusters.iter().map(|cluster| Machine::new(cluster.directory())).collect::<Result<_, _>>()?;
+        let mut members = Self { clusters, machines, program: program.to_owned(), figures: Figures::begin() };
+        let listen: Vec<_> = members.clusters.iter().map(|cluster| format!("{}:0", cluster.ip())).collect();
         members.begin(0, &["up", "--listen", &listen[0], "--name", NAMES[0]]);
         members.until_up(0)?;
         let token = done(&members.clusters[0].coracle(&["token", "create"]))?;
         let address = members.clusters[0].address();
-        for place in 1..3 {
+        for place in 1..count {
             let own = ["--listen", &listen[place], "--name", NAMES[place]];
             members.begin(place, &[&["join", &address, "--token", token.trim()][..], &own].concat());
             members.until_up(place)?;
@@ -48,18 +47,22 @@ impl Members {
         let deadline = Instant::now() + START;
         loop {
             let table = done(&members.clusters[0].coracle(&["members"]))?;
-            if table.lines().filter(|line| line.contains(" leader ") || line.contains(" follower ")).count() == 3 {
+            if table.lines().filter(|line| line.contains(" leader ") || line.contains(" follower ")).count() == count {
                 return Ok(members);
             }
             if Instant::now() > deadline {
-                return Err(format!("three members do not all vote within {START:?}: {table}"));
+                return Err(format!("the members do not all vote within {START:?}: {table}"));
             }
             sleep(LOOK);
         }
     }
 
-    pub(super) fn clusters(&self) -> &[Cluster; 3] {
+    pub(super) fn clusters(&self) -> &[Cluster] {
         &self.clusters
+    }
+
+    pub(super) fn machine(&self, place: usize) -> &Machine {
+        &self.machines[place]
     }
 
     pub(super) fn figures(&self) -> &Figures {
@@ -68,10 +71,7 @@ impl Members {
 
     fn begin(&mut self, place: usize, arguments: &[&str]) {
         let cluster = &mut self.clusters[place];
-        let mut command = Command::new("sh");
-        command.args(["-c", RUN]).arg(&self.program);
-        command.env("HOME", cluster.directory()).env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME");
-        cluster.begin(command, arguments);
+        cluster.begin(self.machines[place].command(&self.program), arguments);
         self.figures.note(place, cluster.pid());
     }
 
@@ -156,32 +156,25 @@ impl Members {
         self.clusters[place].tell("CONT");
     }
 
-    /// Lets a member's log grow no more, as on a full disk: the member must say so, and end.
-    pub(super) fn fill_disk(&mut self, place: usize) -> Result<(), String> {
-        let cluster = &self.clusters[place];
-        // The limit holds for the file of the output, too. It ignores the log's length, which a snapshot may cut at any moment.
-        let limit = format!("--fsize={}:", cluster.output().len() + LAST_WORDS);
-        let limited = Command::new("prlimit").args(["--pid", &cluster.pid().to_string(), &limit]).status();
-        if !limited.is_ok_and(|status| status.success()) {
-            return Err(format!("prlimit {limit} failed"));
-        }
-        let status = self.end(place, "its disk was full")?;
-        let output = self.clusters[place].output();
-        if status.code() == Some(1) && output.contains("cannot be written: ") {
-            return Ok(());
-        }
-        Err(format!("{} ended with {status} when its disk was full: {}", NAMES[place], last_lines(&output)))
-    }
-
     /// Stops all of them, one after the other.
     pub(super) fn stop_all(&mut self) -> Result<(), String> {
-        (0..3).rev().try_for_each(|place| self.stop(place))
+        (0..self.clusters.len()).rev().try_for_each(|place| self.stop(place))
     }
 
     /// Leaves the files of all of them for a later diagnosis; where they are.
     pub(super) fn keep_files(&mut self) -> String {
-        let paths = self.clusters.iter_mut().map(|cluster| cluster.keep_files().display().to_string());
+        let paths = self.machines.iter_mut().map(|machine| machine.keep_files().display().to_string());
         paths.collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl Drop for Members {
+    /// A cgroup can go only after its process, and a home only after its file system.
+    fn drop(&mut self) {
+        for cluster in &mut self.clusters {
+            cluster.kill();
+        }
+        self.machines.clear();
     }
 }
 

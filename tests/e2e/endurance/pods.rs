@@ -10,6 +10,7 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use super::greedy::Greed;
 use super::shared::{JSON, Phase, Server, Shared};
 use crate::harness::Guest;
 use crate::sessions::PROGRAM;
@@ -25,19 +26,20 @@ const CRASHING: [&str; 3] = ["ends", "traps", "grows"];
 /// The longest that a client follows one log, and that a command may take.
 const FOLLOWED_MAX: Duration = Duration::from_secs(30);
 const COMMAND_MAX: Duration = Duration::from_secs(30);
-/// How long it may take until every copy is ready when nothing fails any more.
-const HEALING: Duration = Duration::from_mins(3);
+/// How long it may take until every copy is ready when nothing fails any more. A node's pressure lasts five minutes after its cause.
+const HEALING: Duration = Duration::from_mins(8);
 
 /// The images of these pods, with the text of each module.
-pub(super) fn images() -> [(String, String); 4] {
+pub(super) fn images() -> Vec<(String, String)> {
     let ends = Guest::new().print("it begins\n").sleep(300).exit(1).wat();
     let traps = r#"(module (func (export "_start") unreachable))"#.to_owned();
     let grows = Guest::new().grow_for_ever().wat();
-    [(STEADY, PROGRAM.to_owned()), (CRASHING[0], ends), (CRASHING[1], traps), (CRASHING[2], grows)]
-        .map(|(name, module)| (image(name), module))
+    let own = [(STEADY, PROGRAM.to_owned()), (CRASHING[0], ends), (CRASHING[1], traps), (CRASHING[2], grows)];
+    let greedy = Greed::ALL.map(|greed| (greed.name(), greed.module()));
+    own.into_iter().chain(greedy).map(|(name, module)| (image(name), module)).collect()
 }
 
-fn image(name: &str) -> String {
+pub(super) fn image(name: &str) -> String {
     format!("endurance.test/{name}:1")
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Server {
 
 /// The state that the parts share.
 pub(super) struct Shared {
-    pub(super) servers: [Server; 3],
+    pub(super) servers: Vec<Server>,
     began: Instant,
     phase: watch::Sender<Phase>,
     broken: OnceLock<String>,
@@ -68,7 +68,7 @@ impl Server {
 }
 
 impl Shared {
-    pub(super) fn new(servers: [Server; 3]) -> Self {
+    pub(super) fn new(servers: Vec<Server>) -> Self {
         let now = Instant::now();
         Self {
             servers,

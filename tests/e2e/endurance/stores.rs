@@ -26,9 +26,9 @@ const FIGURES: [(&str, &str, f64); 8] = [
 ];
 
 /// Prints a line a minute until the load ends. The line of a sleeping member lacks the metrics.
-pub(super) async fn report(shared: Arc<Shared>, process: u32) {
+pub(super) async fn report(shared: Arc<Shared>, process: impl Fn() -> u32) {
     while shared.phase() == Phase::Load {
-        let mut text = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+        let mut text = fs::read_to_string(format!("/proc/{}/status", process())).unwrap_or_default();
         if let Ok(answer) = shared.servers[0].get("/metrics").await {
             text.push_str(&answer.text);
         }

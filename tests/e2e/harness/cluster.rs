@@ -138,12 +138,6 @@ impl Cluster {
         self.path("data")
     }
 
-    /// Leaves the cluster's files where they are, for a look at them after the end of the process.
-    pub(crate) fn keep_files(&mut self) -> &Path {
-        self.user.keep_files();
-        self.directory()
-    }
-
     /// The address that the cluster listens at, and opens node ports at: no other test has it.
     pub(crate) fn ip(&self) -> Ipv4Addr {
         self.address.ip
@@ -191,14 +185,19 @@ impl Cluster {
         self.process = None;
         Some(status)
     }
-}
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
+    /// Ends the process, if it runs.
+    pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.process.take() {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.kill();
         if std::thread::panicking() {
             use std::io::Write as _;
             let _ = writeln!(std::io::stderr(), "the cluster's output:\n{}", self.output());

@@ -35,11 +35,6 @@ impl User {
         self.home.path()
     }
 
-    /// The directory stays when this value is gone.
-    pub(super) fn keep_files(&mut self) {
-        self.home.disable_cleanup(true);
-    }
-
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory().join(name)
     }

@@ -1,0 +1,113 @@
+//! The small machine of a member: a memory cgroup, few descriptors, and a file system that can fill up and lose its power.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use crate::harness::MemoryCgroup;
+
+const MEMORY_BYTES: u64 = 1 << 30;
+const DISK_BYTES: u64 = 512 << 20;
+const DESCRIPTORS: &str = "--nofile=1024:1024";
+/// The file that fills the disk.
+const FILLER: &str = "videos";
+/// Linux's `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`: nothing that is not on the device yet gets there.
+const SHUTDOWN: &str =
+    "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587D, struct.pack('I', 2))";
+/// How long a client's open file may delay the unmount.
+const UNMOUNT: Duration = Duration::from_secs(40);
+
+/// A machine. Its file system is the member's home, with the data, the keys and the kubeconfig.
+pub(super) struct Machine {
+    home: PathBuf,
+    /// Holds the file system's image and the member's output, which must survive the faults.
+    outside: TempDir,
+    cgroup: MemoryCgroup,
+}
+
+impl Machine {
+    /// Mounts a new file system at `home`.
+    pub(super) fn new(home: &Path) -> Result<Self, String> {
+        let outside = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
+        let cgroup = MemoryCgroup::new(MEMORY_BYTES).ok_or("no memory cgroup can be made")?;
+        let machine = Self { home: home.to_owned(), outside, cgroup };
+        let failed = |error| format!("the disk cannot be made: {error}");
+        File::create(machine.image()).and_then(|image| image.set_len(DISK_BYTES)).map_err(failed)?;
+        // The member runs as root, which may use reserved blocks.
+        run(Command::new("mkfs.ext4").args(["-q", "-m", "0", "-b", "4096"]).arg(machine.image()))?;
+        machine.mount()?;
+        for name in ["stdout", "stderr"] {
+            std::os::unix::fs::symlink(machine.outside.path().join(name), home.join(name)).map_err(failed)?;
+        }
+        run(Command::new("sync").arg("--file-system").arg(home))?;
+        Ok(machine)
+    }
+
+    /// A command that runs a program on this machine.
+    pub(super) fn command(&self, program: &Path) -> Command {
+        let mut command = self.cgroup.around(&Command::new("prlimit"));
+        command.arg(DESCRIPTORS).arg(program);
+        command.env("HOME", &self.home).env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME");
+        command
+    }
+
+    /// Drops all unsynced writes. The member's process must have ended.
+    pub(super) fn cut_power(&self) -> Result<(), String> {
+        run(Command::new("python3").args(["-c", SHUTDOWN]).arg(&self.home))?;
+        let deadline = Instant::now() + UNMOUNT;
+        while let Err(why) = run(Command::new("umount").arg(&self.home)) {
+            if Instant::now() > deadline {
+                return Err(why);
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        self.mount()
+    }
+
+    /// Takes the disk's free bytes, as another program would.
+    pub(super) fn fill_disk(&self) -> Result<(), String> {
+        let filler = File::options().create(true).append(true).open(self.home.join(FILLER));
+        let written =
+            filler.and_then(|mut filler| (0..DISK_BYTES >> 12).try_for_each(|_| filler.write_all(&[0; 1 << 12])));
+        match written {
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            other => Err(format!("the disk does not fill: {other:?}")),
+        }
+    }
+
+    pub(super) fn free_disk(&self) -> Result<(), String> {
+        fs::remove_file(self.home.join(FILLER)).map_err(|error| format!("the disk stays full: {error}"))
+    }
+
+    /// Leaves the image and the output for a diagnosis, and returns their folder.
+    pub(super) fn keep_files(&mut self) -> &Path {
+        self.outside.disable_cleanup(true);
+        self.outside.path()
+    }
+
+    fn image(&self) -> PathBuf {
+        self.outside.path().join("disk.ext4")
+    }
+
+    fn mount(&self) -> Result<(), String> {
+        run(Command::new("mount").args(["-o", "loop"]).arg(self.image()).arg(&self.home))
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let _ = run(Command::new("umount").arg("--lazy").arg(&self.home));
+    }
+}
+
+fn run(command: &mut Command) -> Result<(), String> {
+    match command.output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr))),
+        Err(error) => Err(format!("{command:?} cannot be run: {error}")),
+    }
+}
