@@ -1,6 +1,6 @@
 //! `coracle down`: stop the cluster, take its context out of the kubeconfig, and delete its data when that is asked for.
 
-mod target;
+mod resolve;
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry};
 use crate::terminal::{ask, note, say};
 use crate::{full_disk, server_file};
-use target::Target;
-pub(super) use target::command;
+use resolve::Target;
+pub(super) use resolve::command;
 
 /// How long the member may take to close its API.
 const STOP_WAIT: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ const STOP_WAIT: Duration = Duration::from_secs(20);
 pub(crate) async fn run(down: Down) -> Result<()> {
     let path = kubeconfig::path(down.which.kubeconfig.as_deref())?;
     let default = down.which.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
-    let Target { data_dir, running, context } = target::resolve(&down, &path, &default)?;
+    let Target { data_dir, running, context } = resolve::resolve(&down, &path, &default)?;
     let doomed = data_dir.as_deref().filter(|directory| down.delete_data && directory.exists());
     if let Some(directory) = doomed {
         claims::warn("Deleting the data destroys the files of these claims:", &coracle::local_volumes(directory)?);
