@@ -29,7 +29,8 @@ pub struct Limits {
     /// How many bytes the bodies of all requests in flight have, at least 16 MiB. A client may have as many bytes as remain free.
     /// Beyond that the answer is 429.
     pub body_bytes: usize,
-    /// How many connections are open at one time. Further ones serve only `system:masters`, members and health checks.
+    /// How many connections are open at one time. With the feature `wasm`, a quarter of the process's descriptors is the most.
+    /// Further ones serve only `system:masters`, members and health checks.
     pub connections: usize,
     /// How many of these can come from one address.
     pub connections_per_address: usize,

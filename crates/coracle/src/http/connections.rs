@@ -47,8 +47,10 @@ pub(super) struct Counted {
 }
 
 impl Connections {
-    pub(super) fn new(limits: &Limits) -> Arc<Self> {
-        let (total_max, per_address_max) = (limits.connections, limits.connections_per_address);
+    /// `descriptors` is the process's limit. Clients get a quarter of it, because the reserve, the log and guests need descriptors too.
+    pub(super) fn new(limits: &Limits, descriptors: Option<u64>) -> Arc<Self> {
+        let total_max = (limits.connections as u64).min(descriptors.unwrap_or(u64::MAX) / 4) as usize;
+        let per_address_max = limits.connections_per_address;
         Arc::new(Self { total_max, per_address_max, open: Mutex::default() })
     }
 
@@ -116,7 +118,7 @@ mod tests {
 
     #[test]
     fn an_address_has_so_many_connections_and_further_ones_enter_the_reserve() {
-        let connections = Connections::new(&Limits { connections_per_address: 2, ..Limits::default() });
+        let connections = Connections::new(&Limits { connections_per_address: 2, ..Limits::default() }, None);
         let is_ordinary = |address| connections.enter(address).unwrap().reserved.is_none();
         let open = [connections.enter(HERE).unwrap(), connections.enter(HERE).unwrap()];
         assert!(!is_ordinary(HERE));
@@ -129,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_new_connection_displaces_the_oldest_of_the_reserve_that_is_not_kept() {
-        let connections = Connections::new(&Limits { connections: 1, ..Limits::default() });
+        let connections = Connections::new(&Limits::default(), Some(4));
         let open: Vec<_> = (0..=RESERVE_MAX).map(|_| connections.enter(HERE).unwrap()).collect();
         let keep = |counted: &Counted| counted.reserved.as_ref().unwrap().keep();
         keep(&open[1]);

@@ -58,7 +58,11 @@ pub(crate) struct Doors {
 
 /// Accepts connections until the cluster stops.
 pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: Doors, router: axum::Router) {
-    let connections = Connections::new(process.access.requests.limits());
+    #[cfg(all(feature = "wasm", unix))]
+    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(all(feature = "wasm", unix)))]
+    let descriptors = None;
+    let connections = Connections::new(process.access.requests.limits(), descriptors);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
