@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, FuturesAsyncWriteCompatExt as _};
+use tokio_util::sync::CancellationToken;
 
 use super::Place;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
@@ -36,6 +37,8 @@ const WEBSOCKET_PROTOCOLS: [&str; 5] =
 const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 /// How long a client has to open the streams that it asked for.
 const STREAMS_WAIT: Duration = Duration::from_secs(30);
+/// How long a stopping member waits for a client to take the last status.
+const STOP_WAIT: Duration = Duration::from_secs(1);
 /// The byte that closes a channel, followed by the channel's number.
 const CLOSE: u8 = 255;
 
@@ -122,16 +125,21 @@ pub fn respond(
         let session = open(&plane, &node, session).await?;
         let shutdown = plane.shutdown.clone();
         let Some((websocket, protocol)) = websocket else {
-            return upgrade::to_spdy(parts, &[SPDY_PROTOCOL], shutdown, move |_, outgoing, incoming| async move {
-                let _place = place;
-                over_spdy(session, wanted, outgoing, incoming).await;
-            });
+            // The session watches the shutdown itself, so that it can tell the client.
+            return upgrade::to_spdy(
+                parts,
+                &[SPDY_PROTOCOL],
+                CancellationToken::new(),
+                move |_, outgoing, incoming| async move {
+                    let _place = place;
+                    over_spdy(session, wanted, outgoing, incoming, &shutdown).await;
+                },
+            );
         };
         Ok(websocket.on_upgrade(move |socket| async move {
             let _place = place;
             let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
-            let carried = over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming));
-            shutdown.run_until_cancelled(carried).await;
+            over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), &shutdown).await;
         }))
     })
 }
@@ -151,6 +159,7 @@ async fn over_channels(
     wanted: Wanted,
     last_word: LastWord,
     (outgoing, incoming): (Outgoing, Incoming),
+    shutdown: &CancellationToken,
 ) {
     let frame = |channel: Channel, bytes: &[u8], fin: bool| {
         if fin && bytes.is_empty() {
@@ -178,7 +187,7 @@ async fn over_channels(
             _ => None,
         }))
     });
-    join(session, said, &outgoing, last_word, frame).await;
+    join(session, said, &outgoing, last_word, frame, shutdown).await;
 }
 
 /// A terminal's size, as clients tell it.
@@ -194,7 +203,13 @@ fn size(text: &[u8]) -> Option<TerminalSize> {
 }
 
 /// A session over SPDY: first the client opens a stream for each channel.
-async fn over_spdy(session: Session, wanted: Wanted, outgoing: Outgoing, mut incoming: Incoming) {
+async fn over_spdy(
+    session: Session,
+    wanted: Wanted,
+    outgoing: Outgoing,
+    mut incoming: Incoming,
+    shutdown: &CancellationToken,
+) {
     let mut decoder = Decoder::default();
     let opened = tokio::time::timeout(STREAMS_WAIT, streams(wanted, &outgoing, &mut incoming, &mut decoder)).await;
     let Ok(Some((channels, early))) = opened else {
@@ -236,7 +251,7 @@ async fn over_spdy(session: Session, wanted: Wanted, outgoing: Outgoing, mut inc
         }
     });
     let said = said.flat_map(futures_util::stream::iter);
-    join(session, Box::pin(said), &outgoing, LastWord::Status, frame).await;
+    join(session, Box::pin(said), &outgoing, LastWord::Status, frame, shutdown).await;
 }
 
 /// Accepts the client's streams until all requested ones exist, and returns any early frames. `None`: the client left or broke the
@@ -296,13 +311,14 @@ async fn streams(
     Some((channels, early))
 }
 
-/// Carries a session until its program has ended, or the client goes.
+/// Carries a session until its program has ended, the client goes, or the member stops.
 async fn join(
     session: Session,
     said: impl Stream<Item = Said> + Unpin,
     outgoing: &Outgoing,
     last_word: LastWord,
     frame: impl Fn(Channel, &[u8], bool) -> Bytes,
+    shutdown: &CancellationToken,
 ) {
     let Session { stdin, stdout, stderr, resize, exit } = session;
     let (pieces, waiting) = mpsc::channel(PIECES_MAX);
@@ -327,6 +343,12 @@ async fn join(
     loop {
         tokio::select! {
             biased;
+            // kubectl takes an end without a status for success.
+            () = shutdown.cancelled() => {
+                let stopped = last_word.tell(Err(OpenError("the member stops, and the command may not have finished".into())));
+                let _ = tokio::time::timeout(STOP_WAIT, outgoing.send(frame(Channel::Error, &stopped, true))).await;
+                return;
+            }
             () = &mut ends => return,
             () = &mut feeds, if !fed => fed = true,
             // Without a client the program has no reader: an exec command may end.
@@ -416,12 +438,19 @@ mod tests {
 
     /// The client's last message for this exit code.
     async fn heard(protocol: &str, code: i32) -> Vec<u8> {
-        let exit = Box::pin(std::future::ready(Ok(code)));
+        heard_until(protocol, Box::pin(std::future::ready(Ok(code))), &CancellationToken::new()).await
+    }
+
+    async fn heard_until(
+        protocol: &str,
+        exit: BoxFuture<'static, Result<i32, OpenError>>,
+        shutdown: &CancellationToken,
+    ) -> Vec<u8> {
         let session = Session { stdin: None, stdout: None, stderr: None, resize: None, exit };
         let wanted = Wanted { stdin: false, stdout: true, stderr: false, tty: false };
         let (outgoing, mut pieces) = mpsc::channel(PIECES_MAX);
         let incoming: Incoming = Box::pin(futures_util::stream::pending());
-        over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming)).await;
+        over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), shutdown).await;
         let mut last = Bytes::new();
         while let Some(piece) = pieces.recv().await {
             last = piece;
@@ -438,6 +467,16 @@ mod tests {
         }
         for protocol in ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", "v5.channel.k8s.io"] {
             assert_eq!(heard(protocol, 0).await, b"\x03{\"metadata\":{},\"status\":\"Success\"}", "{protocol}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_command_fails_when_its_member_stops() {
+        let shutdown = CancellationToken::new();
+        shutdown.cancel();
+        for protocol in ["channel.k8s.io", "v5.channel.k8s.io"] {
+            let last = heard_until(protocol, Box::pin(std::future::pending()), &shutdown).await;
+            assert!(last[0] == 3 && String::from_utf8_lossy(&last).contains("the member stops"), "{last:?}");
         }
     }
 
