@@ -402,6 +402,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open(Some(dir.path().into()), None).unwrap();
         fs::remove_dir(dir.path().join("blobs")).unwrap();
+        fs::write(dir.path().join("blobs"), "a file in the place of the folder").unwrap();
         let mut seen = None;
         let imported = store.import_with("web", MODULE, |image| {
             assert!(store.contents(&image.digest).is_ok());

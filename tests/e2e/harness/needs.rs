@@ -76,7 +76,8 @@ impl Need {
                 .or_else(|| missing(may_have_namespaces(), "only root can make network namespaces")),
             Self::Terminal => missing(succeeds("script", &["--version"]), "script is not installed (Debian: bsdutils)"),
             Self::WasmTargets => {
-                Some(coracle_test_targets::wasm_targets_missing!().to_owned()).filter(|why| !why.is_empty())
+                let why = coracle_test_targets::wasm_targets_missing!();
+                missing(why.is_empty(), why)
             }
             Self::PinnedRust => {
                 let pinned =

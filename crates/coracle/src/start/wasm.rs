@@ -98,7 +98,7 @@ fn protect(site: &Site, folder: Option<&Path>, config: &mut NodeConfig) -> Resul
     let of_data = site.directory.iter().flat_map(|directory| [directory.path(), directory.sealer().path()]);
     let named = site.settings.key_dir.iter().chain(&site.settings.protected_paths).map(AsRef::as_ref);
     config.protected_paths = of_data.chain(named).map(absolute).collect::<Result<_, _>>()?;
-    config.volumes_dir = folder.map(|folder| absolute(&folder.join(crate::volumes::VOLUMES))).transpose()?;
+    config.volumes_dir = folder.map(|folder| absolute(&folder.join(crate::claims::VOLUMES))).transpose()?;
     Ok(())
 }
 

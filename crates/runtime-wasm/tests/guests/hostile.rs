@@ -214,6 +214,7 @@ fn kept_files() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_pods_connections_count_as_its_open_files() {
     with_files(1_024, "a_pods_connections_count_as_its_open_files", kept_connections);
@@ -239,6 +240,7 @@ fn kept_connections() {
     assert!((180..=192).contains(&kept), "{kept}");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
     with_files(1_000, "there_is_no_other_pod_where_it_would_take_the_last_open_files", last_files);

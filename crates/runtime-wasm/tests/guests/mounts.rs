@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use coracle_node::runtime::{ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource};
+use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World, component, spec};
 
@@ -51,6 +52,7 @@ fn check(world: &World, program: &str, container: &str, mounts: &[Mount], steps:
     assert_eq!(names.into_iter().zip(said.lines()).collect::<Vec<_>>(), steps, "{program}");
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
     let world = world();
@@ -101,6 +103,7 @@ fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
     let world = world();
@@ -148,6 +151,7 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
     }
 }
 
+#[needs_wasm_targets]
 #[test]
 fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_folder() {
     let (world, node) = (world(), tempfile::tempdir().unwrap());

@@ -138,6 +138,7 @@ fn it_finds_the_same_in_a_folder_of_the_node() {
     assert_eq!(steady(&printed), steady(&world.log(&id, "stdout")));
 }
 
+#[needs_wasm_targets]
 #[test]
 fn its_hour_of_sleep_is_an_hour_of_both_clocks_and_what_it_draws_is_the_seeds() {
     let (printed, exit, seconds) = run(1, 3600);
