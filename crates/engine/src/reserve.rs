@@ -2,7 +2,7 @@
 //!
 //! Deletions free the disk, so they come first. The rule reads only the transaction, and so it holds for clients and controllers alike.
 
-use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS};
+use coracle_api::resources::{JOBS, NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS};
 use coracle_api::settings::SETTINGS;
 use coracle_store::{Transaction, View, Write};
 
@@ -47,12 +47,19 @@ fn is_essential(view: &View, write: &Write) -> bool {
     }
     let Some(old) = view.object(key) else { return false };
     let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else { return false };
-    let (old, new) = (old.metadata(), new.metadata());
-    // Pods and namespaces report their end in their status before they go.
-    new.deletion_timestamp.is_some()
-        && (new.deletion_timestamp != old.deletion_timestamp
-            || new.finalizers.len() < old.finalizers.len()
-            || [PODS, NAMESPACES].contains(&key.resource))
+    // A namespace's admin can write no status, and so cannot use up the reserve by repeating such a write.
+    let changes = |field: &str| old.value(None)[field] != new.value(None)[field];
+    let (before, after) = (old.metadata(), new.metadata());
+    if key.resource == JOBS && changes("status") {
+        // A Job counts its pods before they lose their finalizer.
+        return true;
+    }
+    // Pods and namespaces report their end in their status before they go. A namespace also has finalizers in its spec.
+    after.deletion_timestamp.is_some()
+        && (after.deletion_timestamp != before.deletion_timestamp
+            || after.finalizers.len() < before.finalizers.len()
+            || (key.resource == PODS && changes("status"))
+            || (key.resource == NAMESPACES && (changes("status") || changes("spec"))))
 }
 
 #[cfg(test)]
@@ -73,6 +80,12 @@ mod tests {
         Write::Put { key: ObjectKey::new(resource, "", name), body, attributes: Attributes::new() }
     }
 
+    fn put_status(resource: GroupResource, name: &str, mut metadata: Value) -> Write {
+        metadata["name"] = name.into();
+        let body = canonical_json(&json!({"metadata": metadata, "status": {"a": "b".repeat(LARGE)}})).into();
+        Write::Put { key: ObjectKey::new(resource, "", name), body, attributes: Attributes::new() }
+    }
+
     fn going(finalizers: &[&str]) -> Value {
         json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers})
     }
@@ -81,8 +94,12 @@ mod tests {
     fn a_full_disk_takes_deletions_to_the_end_and_small_updates_to_the_middle_of_the_reserve() {
         let map = |name, metadata, bytes| put(CONFIG_MAPS, name, metadata, bytes);
         let mut store = Store::new(StoreOptions::default());
-        let writes =
-            vec![map("kept", json!({}), 1), map("going", going(&["a/b", "c/d"]), 1), put(PODS, "going", going(&[]), 1)];
+        let writes = vec![
+            map("kept", json!({}), 1),
+            map("going", going(&["a/b", "c/d"]), 1),
+            put(PODS, "going", going(&[]), 1),
+            put(JOBS, "job", json!({}), 1),
+        ];
         let transactions = vec![Transaction { writes, ..Transaction::default() }];
         store.apply(1, &Entry { time: Timestamp::EPOCH, transactions });
         let delete = || Write::Delete { key: ObjectKey::new(CONFIG_MAPS, "", "going") };
@@ -98,7 +115,10 @@ mod tests {
             ("the start of a deletion", vec![map("kept", going(&["a/b"]), LARGE)], 0),
             ("the removal of a finalizer", vec![map("going", going(&["a/b"]), LARGE)], 0),
             ("another change of a terminating object", vec![map("going", going(&["a/b", "c/d"]), LARGE)], 100),
-            ("the status of a terminating pod", vec![put(PODS, "going", going(&[]), LARGE)], 0),
+            ("the status of a terminating pod", vec![put_status(PODS, "going", going(&[]))], 0),
+            ("another change of a terminating pod", vec![put(PODS, "going", going(&[]), LARGE)], 100),
+            ("the status of a Job", vec![put_status(JOBS, "job", json!({}))], 0),
+            ("another change of a Job", vec![put(JOBS, "job", json!({}), LARGE)], 100),
             ("a node's registration", vec![put(NODES, "new", json!({}), 1)], 0),
         ] {
             let transaction = Transaction { writes, ..Transaction::default() };
