@@ -1,8 +1,10 @@
 //! Ingresses.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use coracle_api::ingress::{CLASS_ANNOTATION, Claim, Hosts, host_is_taken};
+use coracle_api::ingress::{CLASS_ANNOTATION, Claim, Hosts, host_is_taken, wildcard_of};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES};
 use coracle_api::{Cause, Status};
 use coracle_base::Now;
@@ -98,10 +100,20 @@ impl Strategy for IngressStrategy {
 /// Refuses a newly claimed host of another namespace. The controller prefers the older Ingress, so an update of an old one would take the host.
 fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Result<(), Status> {
     let view = context.view;
-    let (hosts, _) = Hosts::of(view.list(&INGRESS_CLASSES, None), view.list(&INGRESSES, None), |one| view.decode(one));
+    let (hosts, served) =
+        Hosts::of(view.list(&INGRESS_CLASSES, None), view.list(&INGRESSES, None), |one| view.decode(one));
     let [new, old] = [object, old].map(|value| Claim::deserialize(value).unwrap_or_default());
     let (metadata, added) = (&object["metadata"], &hosts.claimed_by(&new) - &hosts.claimed_by(&old));
-    match added.into_iter().find(|host| !hosts.allows(host, text(metadata, "namespace"))) {
+    let namespace = text(metadata, "namespace");
+    // A new wildcard would keep another namespace from its own domain.
+    let is_new_wildcard = |host: &&str| host.starts_with('*') && hosts.owner(host) != Some(namespace);
+    let wildcards: BTreeSet<&str> = added.iter().copied().filter(is_new_wildcard).collect();
+    let covering = |claim: Arc<Claim>| {
+        let foreign = hosts.claimed_by(&claim).into_iter().filter(|host| !hosts.allows(host, namespace));
+        foreign.filter_map(wildcard_of).find_map(|wildcard| wildcards.get(&*wildcard).copied())
+    };
+    let taken = added.iter().copied().find(|host| !hosts.allows(host, namespace));
+    match taken.or_else(|| served.into_iter().filter_map(|one| view.decode(one)).find_map(covering)) {
         Some(host) => Err(Status::forbidden(&INGRESSES, text(metadata, "name"), host_is_taken(host))),
         None => Ok(()),
     }

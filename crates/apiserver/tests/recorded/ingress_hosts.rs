@@ -19,7 +19,7 @@ fn server() -> Server {
     let mut server = Server::new();
     server.ok(Method::Post, "/api/v1/namespaces", json!({"metadata": {"name": "other"}}));
     server.ok(Method::Post, CLASSES, json!({"metadata": {"name": "ours"}, "spec": {"controller": CONTROLLER}}));
-    server.ok(Method::Post, OTHER, ingress("old", "ours", "old.shop.example"));
+    server.ok(Method::Post, OTHER, ingress("old", "ours", "www.old.example"));
     server.ok(Method::Post, OTHER, ingress("foreign", "nginx", "shop.example"));
     server.ok(Method::Post, SHOP, ingress("shop", "ours", "shop.example"));
     server.ok(Method::Post, SHOP, ingress("all", "ours", "*.shop.example"));
@@ -29,7 +29,7 @@ fn server() -> Server {
 #[test]
 fn another_namespace_gets_a_host_neither_by_a_new_ingress_nor_by_a_change_of_an_older_one() {
     let mut server = server();
-    for host in ["shop.example", "*.shop.example", "login.shop.example"] {
+    for host in ["shop.example", "*.example", "*.shop.example", "login.shop.example"] {
         let (code, message) = server.fails(Method::Post, OTHER, ingress("new", "ours", host));
         assert!(code == 403 && message.contains(host) && message.contains(SHARED_HOSTS), "{code} {message}");
     }
@@ -38,7 +38,7 @@ fn another_namespace_gets_a_host_neither_by_a_new_ingress_nor_by_a_change_of_an_
     {
         assert_eq!(server.merge(&format!("{OTHER}/{name}"), json!({"spec": spec})).status, 403, "{name}");
     }
-    server.ok(Method::Post, OTHER, ingress("second", "ours", "old.shop.example"));
+    server.ok(Method::Post, OTHER, ingress("second", "ours", "*.old.example"));
     server.ok(Method::Post, SHOP, ingress("second", "ours", "shop.example"));
 }
 
