@@ -50,7 +50,9 @@ impl Connections {
     /// `descriptors` is the process's limit. Clients get a quarter of it, because the reserve, the log and guests need descriptors too.
     pub(super) fn new(limits: &Limits, descriptors: Option<u64>) -> Arc<Self> {
         let total_max = (limits.connections as u64).min(descriptors.unwrap_or(u64::MAX) / 4) as usize;
-        let per_address_max = limits.connections_per_address;
+        // The limit of one address shrinks in proportion, so that it stays below the total.
+        let share = limits.connections_per_address.saturating_mul(total_max) / limits.connections;
+        let per_address_max = share.max(1);
         Arc::new(Self { total_max, per_address_max, open: Mutex::default() })
     }
 
@@ -127,6 +129,12 @@ mod tests {
         assert!(is_ordinary(HERE));
         let open = connections.lock();
         assert!(open.total == 0 && open.by_address.is_empty() && open.reserve.is_empty());
+    }
+
+    #[test]
+    fn one_address_leaves_room_for_others_where_descriptors_are_few() {
+        let connections = Connections::new(&Limits::default(), Some(1_024));
+        assert_eq!((connections.total_max, connections.per_address_max), (256, 192));
     }
 
     #[test]
