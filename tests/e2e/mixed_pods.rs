@@ -168,7 +168,14 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
     let claim = |name: &str| json!({"name": "v", "persistentVolumeClaim": {"claimName": name}});
     let host = |path: &std::path::Path| json!({"name": "v", "hostPath": {"path": path}});
     let mounts = json!([{"name": "v", "mountPath": "/v"}]);
-    let refused = [("data", host(&data)), ("kubeconfig", host(&cluster.kubeconfig())), ("volume", claim("data"))];
+    let logs = cluster.path(".local/share/coracle-logs");
+    std::fs::create_dir_all(&logs).expect("a folder is made");
+    let refused = [
+        ("logs", host(&logs)),
+        ("data", host(&data)),
+        ("kubeconfig", host(&cluster.kubeconfig())),
+        ("volume", claim("data")),
+    ];
     for (runtime, image) in [("guest", "test/files:v1"), ("container", crate::harness::IMAGE)] {
         for (name, volume) in &refused {
             let (name, container) = (format!("{runtime}-{name}"), json!({"image": image, "volumeMounts": mounts}));

@@ -83,10 +83,14 @@ pub(crate) fn settle(down: &str) {
     say(&format!("{SETTLED} `{down}` stops it."));
 }
 
+/// The folder of the output of all clusters in the background. That output has join tokens.
+pub(crate) fn output_folder() -> Result<PathBuf> {
+    Ok(connection::default_data_dir()?.with_file_name("coracle-logs"))
+}
+
 /// The file is outside the data directory, which only a successful start creates.
 fn output_path(owner: &Path) -> Result<PathBuf> {
-    let folder = connection::default_data_dir()?.with_file_name("coracle-logs");
-    Ok(folder.join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
+    Ok(output_folder()?.join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
 }
 
 /// The file for appending, and a reader at its end. The output has a join token, so the file is private.

@@ -34,7 +34,7 @@ pub(crate) enum Mounted {
     Path { host: PathBuf, path: String, read_only: bool, propagation: Propagation },
     /// A volume of Docker's, or the part of it that this path in it leads to.
     Volume { name: String, part: Option<String>, path: String, read_only: bool },
-    /// An empty, read-only folder that hides what is below it.
+    /// An empty, read-only folder that hides the files below it.
     Empty { path: String },
 }
 

@@ -268,7 +268,8 @@ fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
     let widened =
         |file: PathBuf| file.parent().filter(|folder| folder.ends_with(".kube")).map_or(file.clone(), Path::to_owned);
     let kubeconfigs = [up.which.kubeconfig.as_deref(), None].map(|named| kubeconfig::path(named).ok().map(widened));
-    kubeconfigs.into_iter().chain([connection::default_data_dir().ok(), connection::key_dir()]).flatten()
+    let folders = [connection::default_data_dir().ok(), connection::key_dir(), crate::background::output_folder().ok()];
+    kubeconfigs.into_iter().chain(folders).flatten()
 }
 
 /// Where the Docker Engine is looked for, if it is.
