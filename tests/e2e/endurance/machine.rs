@@ -65,6 +65,10 @@ impl Machine {
             }
             std::thread::sleep(Duration::from_millis(100));
         }
+        // Another mount namespace may still hold the old file system. A mount of the same image would get it back, shut down.
+        let copy = self.outside.path().join("copy");
+        run(Command::new("cp").arg("--sparse=always").arg(self.image()).arg(&copy))?;
+        fs::rename(copy, self.image()).map_err(|error| format!("the disk cannot be replaced: {error}"))?;
         self.mount()
     }
 
