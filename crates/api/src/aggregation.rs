@@ -1,8 +1,17 @@
-//! The terms between the controllers and the sweep of aggregated API servers, whose objects no view has.
+//! APIServices: their condition, and the terms between the controllers and the sweep of aggregated API servers.
 
-use serde_json::Value;
+use coracle_base::Timestamp;
+use serde_json::{Value, json};
 
 use crate::Registry;
+use crate::json::items;
+
+/// The group of the metrics API. This server serves it, unless an available APIService takes it over.
+pub const METRICS_GROUP: &str = "metrics.k8s.io";
+/// The reason in the condition `Available` of an APIService without a Service.
+pub const LOCAL_REASON: &str = "Local";
+/// The message in that condition.
+pub const LOCAL_MESSAGE: &str = "Local APIServices are always available";
 
 /// The condition of a terminating Namespace that the sweep writes. With the status `False`, no aggregated server has an object there.
 pub const CONTENT_REMAINING: &str = "NamespaceAggregatedContentRemaining";
@@ -15,4 +24,19 @@ pub fn may_store(service: &Value) -> bool {
     service["spec"]["service"].is_object()
         && !group.ends_with(".metrics.k8s.io")
         && !Registry::builtin().is_reserved(group)
+}
+
+/// The condition `Available` of an APIService, or null.
+pub fn available(object: &Value) -> &Value {
+    items(&object["status"], "conditions")
+        .iter()
+        .find(|condition| condition["type"] == "Available")
+        .unwrap_or(&Value::Null)
+}
+
+/// The status of a local APIService.
+pub fn local_status(since: Timestamp) -> Value {
+    json!({"conditions": [
+        {"type": "Available", "status": "True", "lastTransitionTime": since.rfc3339(), "reason": LOCAL_REASON, "message": LOCAL_MESSAGE},
+    ]})
 }

@@ -15,6 +15,7 @@ mod fields;
 mod go_json;
 pub mod indexes;
 pub mod ingress;
+pub mod json;
 mod key;
 mod metadata;
 pub mod name;

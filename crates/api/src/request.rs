@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::Status;
 
@@ -35,6 +35,18 @@ pub struct UserInfo {
 }
 
 impl UserInfo {
+    /// The user as `UserInfo` of `authentication.k8s.io/v1`.
+    pub fn to_value(&self) -> Value {
+        let mut info = json!({ "username": self.name, "groups": self.groups });
+        if !self.uid.is_empty() {
+            info["uid"] = self.uid.clone().into();
+        }
+        if !self.extra.is_empty() {
+            info["extra"] = json!(self.extra);
+        }
+        info
+    }
+
     /// The anonymous user.
     pub fn anonymous() -> Self {
         Self { name: "system:anonymous".into(), groups: vec!["system:unauthenticated".into()], ..Self::default() }
@@ -217,5 +229,20 @@ impl From<Status> for Response {
             response.headers.push(("retry-after", details.retry_after_seconds.to_string()));
         }
         response
+    }
+}
+
+impl Method {
+    /// The lower-case method, as roles name it for a path without a resource.
+    pub fn as_verb(self) -> &'static str {
+        match self {
+            Self::Get => "get",
+            Self::Head => "head",
+            Self::Options => "options",
+            Self::Post => "post",
+            Self::Put => "put",
+            Self::Patch => "patch",
+            Self::Delete => "delete",
+        }
     }
 }

@@ -4,7 +4,8 @@
 //! configuration pays a few counts for a write and copies nothing. Reviews are not admitted: the server never stores them.
 
 pub(crate) mod attributes;
-pub(crate) mod conditions;
+mod authorizer;
+pub(crate) mod builtin;
 mod connect;
 pub(crate) mod matching;
 pub(crate) mod policies;
@@ -17,7 +18,6 @@ use serde_json::Value;
 pub(crate) use self::attributes::{Attributes, Operation};
 pub(crate) use self::connect::connect;
 pub(crate) use self::reinvocation::Reinvocation;
-use crate::authorize::may_do_everything;
 use crate::context::Context;
 
 /// The group of the kinds that configure admission.
@@ -59,7 +59,7 @@ fn is_of_webhooks(plural: &str) -> bool {
 /// and the bootstrap and the members never depend on a pod.
 fn is_exempt(context: &Context<'_>) -> bool {
     let user = &context.request.user;
-    let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && may_do_everything(user);
+    let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && user.is_master();
     is_own || (context.path.group == GROUP && !is_of_webhooks(&context.path.resource))
 }
 

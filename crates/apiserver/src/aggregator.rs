@@ -12,8 +12,10 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use coracle_api::aggregation::{METRICS_GROUP, available};
+use coracle_api::json::text;
 use coracle_api::resources::API_SERVICES;
-use coracle_api::{Body, Endpoint, ObjectKey, Reason, Registry, Status};
+use coracle_api::{Body, Endpoint, ObjectKey, Reason, Registry, Request, Status};
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::Value;
@@ -22,10 +24,7 @@ pub use self::checker::{Checker, Probe};
 pub use self::discovery::Documents;
 pub(crate) use self::discovery::{merged, openapi_hashes};
 pub use self::sweep::Sweep;
-use crate::context::Step;
-use crate::kinds::value::{items, text};
-use crate::route::Run;
-use crate::{TunnelSpec, metrics};
+use crate::tunnel::TunnelSpec;
 
 /// The common name of the certificate that the API server shows to aggregated API servers.
 pub const FRONT_PROXY: &str = "front-proxy-client";
@@ -75,14 +74,6 @@ impl From<Value> for ApiService {
     }
 }
 
-/// The condition `Available` of an APIService, or null.
-pub(crate) fn available(object: &Value) -> &Value {
-    items(&object["status"], "conditions")
-        .iter()
-        .find(|condition| condition["type"] == "Available")
-        .unwrap_or(&Value::Null)
-}
-
 impl ApiService {
     fn all(view: &View) -> impl Iterator<Item = Arc<Self>> {
         view.list(&API_SERVICES, None).filter_map(|object| view.decode(object))
@@ -98,7 +89,7 @@ impl ApiService {
         let builtin = Registry::builtin();
         let mut versions = builtin.resources().map(|resource| &resource.gvk.group_version);
         let is_builtin = versions.any(|served| served.group == self.group && served.version == self.version);
-        self.backend.as_ref().filter(|_| !is_builtin || (self.group == metrics::GROUP && self.is_available()))
+        self.backend.as_ref().filter(|_| !is_builtin || (self.group == METRICS_GROUP && self.is_available()))
     }
 }
 
@@ -107,16 +98,16 @@ impl ApiService {
 /// # Errors
 ///
 /// 503 while that server is not available.
-pub(crate) fn pass_on(run: &Run<'_>) -> Result<Option<Step>, Status> {
-    if run.view.count(&API_SERVICES, None) == 0 {
+pub(crate) fn pass_on(view: &View, request: &Request) -> Result<Option<TunnelSpec>, Status> {
+    if view.count(&API_SERVICES, None) == 0 {
         return Ok(None);
     }
-    let path = run.request.path.strip_prefix("/openapi/v3/").unwrap_or(&run.request.path);
+    let path = request.path.strip_prefix("/openapi/v3/").unwrap_or(&request.path);
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     let (Some("apis"), Some(group), Some(version)) = (parts.next(), parts.next(), parts.next()) else {
         return Ok(None);
     };
-    let service = run.view.typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", &format!("{version}.{group}")));
+    let service = view.typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", &format!("{version}.{group}")));
     let Some(service) = service.filter(|service| service.group == group) else { return Ok(None) };
     let Some(backend) = service.serving().cloned() else { return Ok(None) };
     if !service.is_available() {
@@ -124,10 +115,10 @@ pub(crate) fn pass_on(run: &Run<'_>) -> Result<Option<Step>, Status> {
         let message = format!("service unavailable: APIService {:?}: {why}", service.name);
         return Err(Status::failure(503, Some(Reason::ServiceUnavailable), message));
     }
-    let body = match &run.request.body {
+    let body = match &request.body {
         Body::Empty => Bytes::new(),
         Body::Bytes(bytes) => bytes.clone(),
         Body::Value(value) => value.to_string().into(),
     };
-    Ok(Some(Step::Tunnel(TunnelSpec::Aggregated { backend, user: Box::new(run.request.user.clone()), body })))
+    Ok(Some(TunnelSpec::Aggregated { backend, user: Box::new(request.user.clone()), body }))
 }

@@ -3,7 +3,7 @@
 //! Stored bytes are spliced, not decoded, wherever the form allows it.
 
 mod indent;
-mod listing;
+pub(crate) mod scale;
 mod table;
 
 use std::sync::Arc;
@@ -11,13 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::{Gvk, Object, Resource, Response, Revision};
 use coracle_base::Now;
+use coracle_kinds::rules::Rules;
 use serde_json::Value;
 
-pub use self::listing::Listing;
-use crate::context::Shape;
 use crate::custom::Custom;
 use crate::request::negotiate::{Encoding, Form, Media};
-use crate::rules::Rules;
 
 /// From this size on, in stored bytes, a list is written while it is sent.
 const LISTING_BYTES: usize = 256 << 10;
@@ -31,6 +29,15 @@ pub(crate) fn is_written_late(encoding: Encoding, objects: &[Arc<Object>]) -> bo
 /// An answer without a body, in the media type that was asked for.
 pub(crate) fn head(encoding: Encoding) -> Response {
     Response { status: 200, headers: vec![("content-type", encoding.content_type().into())], ..Response::default() }
+}
+
+/// How an object is shown in an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shape {
+    /// As it is.
+    Object,
+    /// As `autoscaling/v1` Scale.
+    Scale,
 }
 
 /// The metadata of a list.
@@ -88,7 +95,7 @@ impl Presenter<'_> {
     pub(crate) fn shaped(&self, code: u16, object: &Object, shape: Shape) -> Response {
         match shape {
             Shape::Object => self.object(code, object),
-            Shape::Scale => self.value(code, &crate::subresource::scale::scale_of(&object.value(None), self.custom)),
+            Shape::Scale => self.value(code, &scale::scale_of(&object.value(None), self.custom)),
         }
     }
 
@@ -129,7 +136,7 @@ impl Presenter<'_> {
     }
 
     /// Appends a list up to its first item.
-    fn write_list_head(&self, meta: &ListMeta, out: &mut Vec<u8>) {
+    pub(crate) fn write_list_head(&self, meta: &ListMeta, out: &mut Vec<u8>) {
         let gvk = &self.resource.gvk;
         let (kind, version) = match self.encoding.form {
             Form::Table => return self.write_table_head(meta, out),
@@ -150,7 +157,7 @@ impl Presenter<'_> {
     }
 
     /// Appends an item of a list.
-    fn write_item(&self, object: &Object, out: &mut Vec<u8>) {
+    pub(crate) fn write_item(&self, object: &Object, out: &mut Vec<u8>) {
         match self.encoding.form {
             Form::Table => self.write_row(object, out),
             Form::Object => self.write_whole(object, self.custom.map(|_| &self.resource.gvk), out),

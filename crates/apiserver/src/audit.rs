@@ -6,17 +6,16 @@ mod policy;
 
 use coracle_api::{Body, Registry, Request, Status, UserInfo, yaml};
 use coracle_base::Timestamp;
+use coracle_kinds::authorize::{Access, Attributes, Decision, effective_user};
 use coracle_store::View;
+use policy::Recorded;
 use serde_json::{Map, Value, json};
 
-pub use policy::{Level, Policy, Stage};
-
-use crate::ServerOptions;
-use crate::authorize::{Access, Attributes, Decision, effective_user};
+use crate::options::ServerOptions;
+use crate::request::Verb;
 use crate::request::path::{self, Target};
-use crate::request::{Verb, method_word};
 use crate::route::resource_attributes;
-use policy::Recorded;
+pub use policy::{Level, Policy, Stage};
 
 /// The longest user agent that is written down (Kubernetes' `maxUserAgentLength`).
 const USER_AGENT_MAX: usize = 1024;
@@ -100,7 +99,7 @@ impl Record {
 
     /// Records the complete request: its object, its impersonated user and the authorization decision.
     pub fn arrived(&mut self, options: &ServerOptions, view: &View, request: &Request) {
-        let access = Access::of(options, view);
+        let access = options.access(view);
         let acts_as = effective_user(access, request);
         if let Ok(acts_as) = &acts_as
             && *acts_as != request.user
@@ -206,14 +205,14 @@ fn omit_managed_fields(object: &mut Value) {
 fn verb_of(request: &Request, target: &Target) -> &'static str {
     match target {
         Target::Resource(path) => Verb::of(request, path).map_or("", Verb::as_str),
-        Target::Path => method_word(request.method),
+        Target::Path => request.method.as_verb(),
     }
 }
 
 fn decide(access: Access<'_>, request: &Request) -> Decision {
     match path::parse(&request.path) {
         Target::Path => {
-            let verb = method_word(request.method);
+            let verb = request.method.as_verb();
             access.decide(&request.user, &Attributes::Path { verb, path: &request.path })
         }
         Target::Resource(path) => match Verb::of(request, &path) {

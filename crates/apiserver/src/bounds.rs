@@ -4,12 +4,12 @@
 //! stops the cluster, where in Kubernetes it slows one component.
 
 use coracle_api::Status;
+use coracle_api::json::{items, text};
+use coracle_kinds::validation::field::{Causes, FieldPath};
 use serde_json::Value;
 
 use crate::context::Context;
 use crate::error;
-use crate::kinds::value::{items, text};
-use crate::validation::field::{Causes, FieldPath};
 
 /// Paths of lists and maps, each with the most entries that it may have. A path through a list counts the entries of all its items.
 type Bounds = &'static [(&'static str, usize)];
@@ -48,9 +48,6 @@ const LIMIT_RANGE: Bounds =
 const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
 /// The bytes of all CEL expressions of one claim. Validation compiles each of them.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
-
-/// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
-pub(crate) const RESERVED_PREFIX: &str = "$serde_json::private::";
 
 /// Refuses an object with too many entries in a list (422).
 ///
@@ -136,20 +133,8 @@ fn count<'a>(value: &Value, mut fields: impl Iterator<Item = &'a str> + Clone) -
         (Value::Array(items), None) => items.len(),
         (Value::Object(map), None) => map.len(),
         (Value::Array(items), Some(_)) => items.iter().map(|item| count(item, all.clone())).sum(),
-        (Value::Object(_), Some(field)) => count(crate::kinds::value::member(value, field), fields),
+        (Value::Object(_), Some(field)) => count(coracle_api::json::member(value, field), fields),
         _ => 0,
-    }
-}
-
-/// Whether a value nests at most `levels` deep, and has no key which the parser would not read back.
-pub(crate) fn reads_back(value: &Value, levels: usize) -> bool {
-    match value {
-        Value::Array(items) => levels > 0 && items.iter().all(|item| reads_back(item, levels - 1)),
-        Value::Object(map) => {
-            levels > 0
-                && map.iter().all(|(key, value)| !key.starts_with(RESERVED_PREFIX) && reads_back(value, levels - 1))
-        }
-        _ => true,
     }
 }
 

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use crate::answer::value_response;
 use crate::metrics::Question;
 use crate::request::negotiate::Encoding;
-use crate::review::user_info;
-use crate::service_account::{self, ISSUER};
+use crate::service_account;
+use crate::service_account::ISSUER;
 
 /// A question to the driver, as plain data: signing and token reviews come here.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ pub enum Callout {
     /// Ask all reachable nodes for their usage. The answer is a list of [`NodeUsage`](crate::NodeUsage).
     Usage,
     /// Call these webhooks in parallel. The machine is resumed with [`Resume::Answered`](crate::Resume::Answered).
-    Webhooks(Vec<crate::WebhookCall>),
+    Webhooks(Vec<crate::webhook::WebhookCall>),
 }
 
 /// A request that waits for a callout, with its unfinished response.
@@ -88,7 +88,7 @@ fn review(spec: &Value, answer: &Value, view: &View, now: Now) -> Value {
         return json!({ "user": {}, "error": "invalid bearer token" });
     }
     match service_account::user_of(&answer["claims"], view, now.wall, &audiences) {
-        Ok((user, shared)) => json!({ "authenticated": true, "user": user_info(&user), "audiences": shared }),
+        Ok((user, shared)) => json!({ "authenticated": true, "user": user.to_value(), "audiences": shared }),
         Err(why) => json!({ "user": {}, "error": format!("[invalid bearer token, {why}]") }),
     }
 }

@@ -1,26 +1,22 @@
-//! The input and output of every verb.
+//! The input of every verb.
 
 use std::sync::Arc;
 
 use coracle_api::schema::Schema;
-use coracle_api::settings::{ClusterSettings, SettingsObject};
-use coracle_api::{Object, ObjectKey, Registry, Request, Resource, Response, Revision, Status};
+use coracle_api::{Object, ObjectKey, Registry, Request, Resource, Status};
 use coracle_base::{Now, Rng};
-use coracle_store::{Transaction, View};
-use serde_json::Value;
+use coracle_kinds::authorize::{Attributes, ResourceAttributes};
+use coracle_kinds::rules::Rules;
+use coracle_kinds::strategy::StrategyContext;
+use coracle_store::View;
 
-use crate::answer::{ListMeta, Presenter};
-use crate::authorize::{Access, Attributes, ResourceAttributes};
-use crate::callout::{Asked, Callout};
+use crate::answer::Presenter;
 use crate::custom::Custom;
-use crate::machine::TunnelSpec;
+use crate::node_lease::Heartbeats;
+use crate::options::ServerOptions;
 use crate::request::ResourcePath;
 use crate::request::negotiate::Encoding;
-use crate::rules::Rules;
-use crate::strategy::StrategyContext;
-use crate::watcher::Watcher;
 use crate::webhook::Calls;
-use crate::{Heartbeats, ServerOptions};
 
 /// The audit annotations of a request, by key.
 pub(crate) type Annotations = Vec<(std::borrow::Cow<'static, str>, String)>;
@@ -97,7 +93,9 @@ impl<'a> Context<'a> {
             view: self.view,
             now: self.now,
             rng: self.rng,
-            options: self.options,
+            ranges: &self.options.ranges,
+            x509: self.options.x509,
+            access: self.options.access(self.view),
             request: self.request,
             subresource: &self.path.subresource,
             warnings: self.warnings,
@@ -122,7 +120,7 @@ impl<'a> Context<'a> {
         let (of, name) = (&self.resource.group_resource, self.path.name.as_str());
         let asked =
             ResourceAttributes { group: &of.group, resource: &of.resource, subresource, name, ..Default::default() };
-        let access = Access::of(self.options, self.view);
+        let access = self.options.access(self.view);
         let mut questions = verbs.iter().map(|verb| Attributes::Resource(ResourceAttributes { verb, ..asked }));
         questions.any(|question| access.decide(&self.request.user, &question).allowed)
     }
@@ -133,70 +131,70 @@ impl<'a> Context<'a> {
     }
 }
 
-/// The cluster's settings in a view.
-pub(crate) fn settings(view: &View) -> ClusterSettings {
-    view.typed::<SettingsObject>(&ClusterSettings::key()).map_or_else(ClusterSettings::default, |object| object.spec)
-}
-
-/// How an object is shown in an answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shape {
-    /// As it is.
-    Object,
-    /// As `autoscaling/v1` Scale.
-    Scale,
-}
-
-/// The answer to give once a transaction is settled.
+/// The inputs of one run of a request.
 #[derive(Debug)]
-pub(crate) enum Finish {
-    /// The object of one of its writes.
-    Written {
-        /// The HTTP status code.
-        code: u16,
-        /// The index of the write.
-        write: usize,
-        /// How it is shown.
-        shape: Shape,
-    },
-    /// The written object, converted from the storage version before the write.
-    Converted { code: u16, object: Arc<Object>, shape: Shape },
-    /// The last state of an object that is gone, at the revision that took it away.
-    Removed(Box<Value>),
-    /// This one.
-    Answer(Response),
+pub(crate) struct Run<'a> {
+    pub(crate) options: &'a ServerOptions,
+    pub(crate) registry: &'a Registry,
+    pub(crate) request: &'a Request,
+    pub(crate) view: &'a View,
+    pub(crate) heartbeats: &'a Heartbeats,
+    pub(crate) now: Now,
+    pub(crate) rng: &'a mut Rng,
+    pub(crate) warnings: &'a mut Vec<String>,
+    pub(crate) annotations: &'a mut Annotations,
+    pub(crate) calls: &'a mut Calls,
+    pub(crate) waited: bool,
 }
 
-/// A transaction, and the way to finish its request.
-#[derive(Debug)]
-pub(crate) struct Proposal {
-    /// The transaction.
-    pub(crate) transaction: Transaction,
-    /// The object that it is about.
-    pub(crate) key: ObjectKey,
-    /// The answer.
-    pub(crate) finish: Finish,
-    /// The name was made up by the server: another may be tried when it is taken.
-    pub(crate) generated_name: bool,
+/// The route of a resource request, kept to build its answer once its transaction is settled.
+#[derive(Clone, Debug)]
+pub(crate) struct Routed {
+    pub(crate) registry: Registry,
+    pub(crate) strategy: Arc<Rules>,
+    pub(crate) custom: Option<Custom>,
+    pub(crate) path: ResourcePath,
+    pub(crate) encoding: Encoding,
 }
 
-/// The result of a verb.
-#[derive(Debug)]
-pub(crate) enum Step {
-    /// Answer.
-    Respond(Response),
-    /// Propose, then answer.
-    Propose(Box<Proposal>),
-    /// Delete each of these for itself, then answer.
-    DeleteAll(Vec<ObjectKey>, Response),
-    /// Answer with a list.
-    List(ListMeta, Vec<Arc<Object>>),
-    /// Ask the world, then answer.
-    Call(Callout, Box<Asked>),
-    /// Stream.
-    Watch(Box<Watcher>),
-    /// Join to a byte stream.
-    Tunnel(TunnelSpec),
-    /// Look again at a later revision.
-    WaitFor(Revision),
+impl Routed {
+    /// The resource.
+    pub(crate) fn resource(&self) -> &Resource {
+        let ResourcePath { group, version, resource, .. } = &self.path;
+        let custom = self.custom.as_ref().map(Custom::resource);
+        custom.or_else(|| self.registry.by_path(group, version, resource)).expect("the path led to it before")
+    }
+
+    /// The presenter of its answer.
+    pub(crate) fn presenter(&self, now: Now) -> Presenter<'_> {
+        Presenter {
+            resource: self.resource(),
+            strategy: &self.strategy,
+            custom: self.custom.as_ref(),
+            encoding: self.encoding,
+            now,
+        }
+    }
+
+    /// The context of its verb in one run.
+    pub(crate) fn context<'a>(&'a self, run: &'a mut Run<'_>) -> Context<'a> {
+        Context {
+            options: run.options,
+            registry: &self.registry,
+            request: run.request,
+            view: run.view,
+            heartbeats: run.heartbeats,
+            now: run.now,
+            rng: run.rng,
+            warnings: run.warnings,
+            annotations: run.annotations,
+            calls: run.calls,
+            resource: self.resource(),
+            strategy: &self.strategy,
+            custom: self.custom.as_ref(),
+            path: &self.path,
+            encoding: self.encoding,
+            waited: run.waited,
+        }
+    }
 }

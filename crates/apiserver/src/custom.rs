@@ -4,36 +4,23 @@
 //! objects that they read, and [`Custom::store`] converts the object that they write.
 
 mod conversion;
-pub(crate) mod formats;
-mod json_path;
-pub(crate) mod node;
-pub(crate) mod rule;
-mod scale;
-mod strategy;
-pub(crate) mod validate;
 
 use std::sync::{Arc, OnceLock};
 
 use coracle_api::decode::{Strictness, TypeMeta, decode_value};
+use coracle_api::json::{items, set_kind, text};
 use coracle_api::registry::{Definition, version_priority};
 use coracle_api::schema::Schema;
-use coracle_api::{Fields, GroupResource, Gvk, Registry, Resource, Status, openapi};
+use coracle_api::{Fields, Gvk, Registry, Resource, Status, openapi};
+use coracle_kinds::custom::ScalePaths;
+use coracle_kinds::rules::Rules;
+use coracle_kinds::validation::field::invalid_cause;
 use coracle_store::{Settlement, View};
 use serde_json::Value;
 
-pub(crate) use self::conversion::Converter;
 use self::conversion::Webhook;
-pub(crate) use self::scale::ScalePaths;
-use crate::decode::set_kind;
-use crate::error::invalid_cause;
-use crate::kinds::value::{items, text};
+use crate::error::definition_terminating;
 use crate::request::ResourcePath;
-use crate::rules::Rules;
-
-/// The attribute with the version in which an object is stored. No field selector can name it.
-const STORED_VERSION: &str = "$version";
-/// The attribute with the [`Version::stamp`] under which an object was written.
-const STAMP: &str = "$stamp";
 
 /// One version of one custom resource. A clone copies pointers.
 #[derive(Clone, Debug)]
@@ -71,7 +58,7 @@ impl Custom {
         Self { definition, compiled, index: 0 }.in_version(&resource.gvk.group_version.version)
     }
 
-    fn in_version(&self, name: &str) -> Option<Self> {
+    pub(crate) fn in_version(&self, name: &str) -> Option<Self> {
         let index = self.definition.versions.iter().position(|one| one.resource.gvk.group_version.version == name)?;
         Some(Self { index, ..self.clone() })
     }
@@ -93,7 +80,7 @@ impl Custom {
                 deprecation(&self.resource().gvk, version, items(&stored["spec"], "versions")).map(Into::into);
             Version {
                 schema: Arc::new(Schema::of_custom(&version["schema"]["openAPIV3Schema"])),
-                rules: Arc::new(Rules { deprecation, ..strategy::rules(version, &stamp) }),
+                rules: Arc::new(Rules { deprecation, ..coracle_kinds::custom::rules(version, &stamp) }),
                 scale: ScalePaths::of(version),
                 stamp,
             }
@@ -111,7 +98,7 @@ impl Custom {
     /// The condition under which a new object may be stored: its definition is not terminating.
     pub(crate) fn admit_creation(&self, name: &str) -> Result<Settlement, Status> {
         if self.definition.object.metadata().deletion_timestamp.is_some() {
-            return Err(terminating(&self.definition.group_resource, name));
+            return Err(definition_terminating(&self.definition.group_resource, name));
         }
         Ok(Settlement::NotTerminating(self.definition.object.key().clone()))
     }
@@ -140,11 +127,6 @@ fn deprecation(gvk: &Gvk, version: &Value, all: &[Value]) -> Option<String> {
         .filter(|name| version_priority(name) < version_priority(&group_version.version))
         .map(|name| format!("; use {}/{name} {kind}", group_version.group));
     Some(format!("{group_version} {kind} is deprecated{}", advice.unwrap_or_default()))
-}
-
-/// 403: the definition is being deleted.
-pub(crate) fn terminating(resource: &GroupResource, name: &str) -> Status {
-    Status::forbidden(resource, name, "create not allowed while custom resource definition is terminating")
 }
 
 /// Unlike a built-in object, a custom object must state the `apiVersion` and the `kind` of its path.

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use coracle_api::decode::{DecodeError, Decoded, Strictness, TypeMeta, decode_json, decode_value};
+use coracle_api::json::set_kind;
 use coracle_api::protobuf::Envelope;
 use coracle_api::schema::{Schema, TypeId};
 use coracle_api::{Body, GroupVersion, Gvk, Reason, Registry, Resource, Status, yaml};
@@ -176,14 +177,6 @@ fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
 pub(crate) fn with_kind(resource: &Resource, mut value: Value) -> Value {
     set_kind(&resource.gvk, &mut value);
     value
-}
-
-/// Gives a value the `kind` and `apiVersion` of a kind.
-pub(crate) fn set_kind(gvk: &Gvk, value: &mut Value) {
-    if let Some(map) = value.as_object_mut() {
-        map.insert("kind".into(), gvk.kind.to_string().into());
-        map.insert("apiVersion".into(), gvk.api_version().into());
-    }
 }
 
 pub(crate) fn meta_of(value: &Value) -> TypeMeta {

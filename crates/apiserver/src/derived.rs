@@ -3,20 +3,23 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use coracle_api::resources::IP_ADDRESSES;
+use coracle_api::resources::{API_SERVICES, IP_ADDRESSES};
 use coracle_api::{Attributes, Object, ObjectKey};
 use coracle_base::{Rng, Timestamp};
+use coracle_kinds::builtin::ADDRESSES;
 use coracle_store::View;
 use serde_json::json;
 
 use crate::aggregator::local;
 use crate::context::Context;
-use crate::kinds::service::ADDRESSES;
 
 /// The derived objects of the request's resource. A stored object of the same name takes the place of one.
 pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
+    if context.resource.group_resource == API_SERVICES {
+        return local::entries(context.view);
+    }
     if context.resource.group_resource != IP_ADDRESSES {
-        return local::entries(context);
+        return Vec::new();
     }
     let address = |(number, service): (u64, ObjectKey)| {
         let name = Ipv4Addr::from(u32::try_from(number).ok()?).to_string();
@@ -27,7 +30,7 @@ pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
         let parent = view.object(&service)?;
         let value = json!({
             "metadata": {
-                "name": name, "uid": uid(parent.metadata().uid.as_ref()?.as_str()),
+                "name": name, "uid": Rng::uuid_of(parent.metadata().uid.as_ref()?.as_str()),
                 "creationTimestamp": parent.metadata().creation_timestamp.map(Timestamp::rfc3339),
                 "labels": {"ipaddress.kubernetes.io/ip-family": "IPv4", "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io"},
             },
@@ -36,9 +39,4 @@ pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
         Some(Arc::new(Object::new(key, parent.revision(), value, Attributes::new())))
     };
     view.allocations(ADDRESSES).into_iter().filter_map(address).collect()
-}
-
-/// A uid that depends only on `source`, so that all members show the same one.
-pub(crate) fn uid(source: &str) -> String {
-    Rng::seeded(source.bytes().fold(0, |seed, byte| Rng::seeded(seed ^ u64::from(byte)).next_u64())).uuid()
 }

@@ -5,8 +5,8 @@ mod legacy;
 
 use coracle_api::{Method, Registry, Request, Response, Status, openapi};
 
-use crate::ServerOptions;
 use crate::answer::value_response;
+use crate::options::ServerOptions;
 use crate::request::negotiate::{Encoding, clauses, not_acceptable, pretty};
 
 /// The content type of the aggregated form.

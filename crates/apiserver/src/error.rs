@@ -1,39 +1,8 @@
-//! Every refusal as a `Status`: field errors in Kubernetes' words, and the store's refusals.
+//! Every refusal as a `Status`: in Kubernetes' words, also for the store's refusals.
 
 use coracle_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, POD_DISRUPTION_BUDGETS};
 use coracle_api::{Cause, GroupResource, ObjectKey, Reason, Resource, Status, StatusDetails};
 use coracle_store::Refused;
-
-/// A cause about a field; `message` is the whole text behind the field.
-pub(crate) fn field_cause(reason: &str, field: &str, message: String) -> Cause {
-    Cause { reason: reason.into(), message, field: field.into() }
-}
-
-/// `Forbidden: <why>`.
-pub(crate) fn forbidden_cause(field: &str, why: &str) -> Cause {
-    field_cause("FieldValueForbidden", field, format!("Forbidden: {why}"))
-}
-
-/// `Required value[: <why>]`.
-pub(crate) fn required_cause(field: &str, why: &str) -> Cause {
-    let message = if why.is_empty() { "Required value".into() } else { format!("Required value: {why}") };
-    field_cause("FieldValueRequired", field, message)
-}
-
-/// `Invalid value: <value>: <why>`.
-pub(crate) fn invalid_cause(field: &str, value: &serde_json::Value, why: &str) -> Cause {
-    field_cause("FieldValueInvalid", field, format!("Invalid value: {value}: {why}"))
-}
-
-/// `Unsupported value: "x": supported values: "a", "b"`.
-pub(crate) fn not_supported_cause(field: &str, value: &str, supported: &[&str]) -> Cause {
-    let list: Vec<String> = supported.iter().map(|one| format!("{one:?}")).collect();
-    field_cause(
-        "FieldValueNotSupported",
-        field,
-        format!("Unsupported value: {value:?}: supported values: {}", list.join(", ")),
-    )
-}
 
 /// 422 for an object of this resource.
 pub(crate) fn invalid(resource: &Resource, name: &str, causes: Vec<Cause>) -> Status {
@@ -106,11 +75,11 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
         Refused::Exists(_) => Status::already_exists(group_resource, &key.name),
         Refused::Gone(gone) => Status::not_found(&gone.resource, &gone.name),
         Refused::Modified(budget) if budget.resource == POD_DISRUPTION_BUDGETS && budget != *key => {
-            crate::subresource::eviction::budget::busy(&budget.name)
+            budget_busy(&budget.name)
         }
         Refused::Modified(_) => Status::modified(group_resource, &key.name),
         Refused::Terminating(definition) if definition.resource == CUSTOM_RESOURCE_DEFINITIONS => {
-            crate::custom::terminating(group_resource, &key.name)
+            definition_terminating(group_resource, &key.name)
         }
         Refused::Terminating(namespace) => namespace_terminating(group_resource, &key.name, &namespace.name),
         Refused::Exhausted(pool) => {
@@ -126,4 +95,29 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
             "the leader changed while the request was being carried out; please try again",
         ),
     }
+}
+
+/// 429 for a budget whose status is about to change. `kubectl drain` retries after 429, but gives up after 409.
+pub(crate) fn budget_busy(budget: &str) -> Status {
+    budget_violation(budget, "is still being processed by the server.", 1)
+}
+
+/// 429: a disruption budget refuses an eviction.
+pub(crate) fn budget_violation(budget: &str, why: &str, retry_after_seconds: i32) -> Status {
+    let cause = Cause {
+        reason: "DisruptionBudget".into(),
+        message: format!("The disruption budget {budget} {why}"),
+        field: String::new(),
+    };
+    Status::failure(
+        429,
+        Some(Reason::TooManyRequests),
+        "Cannot evict pod as it would violate the pod's disruption budget.",
+    )
+    .with_details(StatusDetails { causes: vec![cause], retry_after_seconds, ..StatusDetails::default() })
+}
+
+/// 403: the definition is being deleted.
+pub(crate) fn definition_terminating(resource: &GroupResource, name: &str) -> Status {
+    Status::forbidden(resource, name, "create not allowed while custom resource definition is terminating")
 }

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use coracle_api::{Method, Registry, Request, Response, Status};
 use serde_json::{Value, json};
 
-use crate::ServerOptions;
 use crate::answer::value_response;
+use crate::options::ServerOptions;
 use crate::request::negotiate::{Encoding, pretty};
 use crate::request::options::flag;
 

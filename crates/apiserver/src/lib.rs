@@ -11,7 +11,6 @@ mod admission;
 pub mod aggregator;
 mod answer;
 pub mod audit;
-mod authorize;
 mod bounds;
 mod callout;
 mod context;
@@ -20,10 +19,8 @@ mod decode;
 mod derived;
 mod discovery;
 mod error;
-mod external_ips;
 mod health;
-pub mod kinds;
-mod limit_ranger;
+mod listing;
 mod machine;
 mod managed_fields;
 mod metrics;
@@ -31,34 +28,36 @@ mod node_lease;
 mod openapi;
 mod openid;
 mod options;
-mod pod_security;
-mod quota;
+mod proposal;
 mod request;
 mod review;
 mod route;
-pub mod rules;
 pub mod service_account;
+mod step;
 pub mod store_quota;
-pub mod strategy;
 mod subresource;
-pub mod validation;
+mod tunnel;
 mod verb;
 mod watcher;
 mod webhook;
 
 /// Kubernetes' RBAC: the authorizer and its rules.
 pub mod rbac {
-    pub use crate::authorize::{Authorizer, PolicyRule, check_path, node_rules, uncovered};
-    pub use crate::route::check_request;
+    pub use coracle_kinds::authorize::{Authorizer, PolicyRule, node_rules, uncovered};
+
+    pub use crate::route::{check_path, check_request};
 }
 
-pub use answer::Listing;
 pub use callout::Callout;
-pub use kinds::signing_request::request_der;
-pub use machine::{LogOptions, Next, Proposed, RequestMachine, Resume, SessionStreams, TunnelSpec};
+pub use coracle_kinds::builtin::request_der;
+pub use coracle_kinds::client_config::ClientConfig;
+pub use coracle_kinds::strategy::{Ranges, X509Parser};
+pub use listing::Listing;
+pub use machine::{Next, Proposed, RequestMachine, Resume};
 pub use metrics::{ContainerRates, NodeUsage, Rates};
 pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
-pub use options::{ServerOptions, X509Parser};
+pub use options::ServerOptions;
+pub use tunnel::{LogOptions, SessionStreams, TunnelSpec};
 pub use watcher::{WatchPoll, Watcher};
-pub use webhook::{ClientConfig, WebhookCall, WebhookOutcome, WebhookScript};
+pub use webhook::{WebhookCall, WebhookOutcome, WebhookScript};

@@ -1,11 +1,15 @@
 //! Field ownership: every write is recorded in `metadata.managedFields`.
 
+use std::sync::Arc;
+
 use coracle_api::Status;
-use coracle_api::apply::{UpdateOptions, track_update_across};
-use serde_json::Value;
+use coracle_api::apply::{UpdateOptions, Versions, track_update_across};
+use coracle_api::json::{default, text};
+use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
+use coracle_api::schema::{Schema, TypeId};
+use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::custom::Converter;
 use crate::request::options::WriteOptions;
 
 /// How a write came about.
@@ -70,5 +74,58 @@ pub(crate) fn forget_times(value: &mut Value) {
         if let Some(entry) = entry.as_object_mut() {
             entry.remove("time");
         }
+    }
+}
+
+/// Converts objects for the record of managed fields. It converts autoscalers, and custom kinds with a webhook.
+pub(crate) struct Converter<'a, 'b> {
+    context: &'a mut Context<'b>,
+    /// The first failure, or the wait for the webhook. No call follows it, so each run makes its calls in the same order.
+    pub(crate) outcome: Result<(), Status>,
+}
+
+impl<'a, 'b> Converter<'a, 'b> {
+    pub(crate) fn new(context: &'a mut Context<'b>) -> Self {
+        Self { context, outcome: Ok(()) }
+    }
+
+    fn autoscalers(&self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
+        let (registry, asked) = (self.context.registry, self.context.resource);
+        let resource_of = |api_version: &str| {
+            let (group, version) = api_version.split_once('/')?;
+            registry
+                .by_gvk(group, version, &asked.gvk.kind)
+                .filter(|found| found.group_resource == asked.group_resource)
+        };
+        let target = resource_of(api_version)?;
+        let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
+        for object in objects.iter_mut().filter(|object| text(object, "apiVersion") != api_version) {
+            // Pruning may have removed the spec, and the views skip an object without one.
+            default(object, "spec", json!({}));
+            let source = resource_of(text(object, "apiVersion")).unwrap_or(asked);
+            source.to_stored(object);
+            target.from_stored(object);
+            object["apiVersion"] = api_version.into();
+        }
+        Some((Arc::clone(registry.schema()), target.type_id, objects))
+    }
+}
+
+impl Versions for Converter<'_, '_> {
+    fn convert(&mut self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
+        if self.context.resource.group_resource == HORIZONTAL_POD_AUTOSCALERS {
+            return self.autoscalers(objects, api_version);
+        }
+        let custom = self.context.custom.filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
+        let version = api_version.strip_prefix(&*custom.definition.group_resource.group)?.strip_prefix('/')?;
+        let target = custom.in_version(version)?;
+        let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
+        for object in &mut objects {
+            // Pruning may have removed the metadata, and webhooks rely on it.
+            default(object, "metadata", json!({"name": self.context.path.name}));
+        }
+        self.outcome = target.convert_without_defaults(self.context.calls, &mut objects).map(drop);
+        // All versions of a custom kind have the same type id, each in its own table.
+        self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), self.context.resource.type_id, objects))
     }
 }

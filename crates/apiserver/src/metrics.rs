@@ -6,23 +6,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::aggregation::METRICS_GROUP;
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Resource, Response, Status, Uid};
 use coracle_base::{Now, Timestamp};
+use coracle_kinds::rules::Rules;
 use coracle_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::answer::{ListMeta, Presenter};
 use crate::callout::{Asked, Callout, Purpose};
-use crate::context::{Context, Step};
+use crate::context::Context;
 use crate::request::Verb;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
-use crate::rules::Rules;
-use crate::verb::list::matches;
+use crate::step::Step;
 
-/// The group of the metrics API.
-pub(crate) const GROUP: &str = "metrics.k8s.io";
 const NODES: GroupResource = GroupResource::builtin("", "nodes");
 const PODS: GroupResource = GroupResource::builtin("", "pods");
 
@@ -116,7 +115,7 @@ impl Question {
                     "" => self.name.clone(),
                     namespace => format!("{namespace}/{}", self.name),
                 };
-                Status::not_found(&GroupResource::builtin(GROUP, kind), &name).into()
+                Status::not_found(&GroupResource::builtin(METRICS_GROUP, kind), &name).into()
             }
         }
     }
@@ -169,7 +168,7 @@ impl Question {
         value["window"] = format!("{}s", usage.window.as_millis() as f64 / 1000.0).into();
         let key = ObjectKey::new(self.resource.group_resource.clone(), namespace, name);
         let object = Arc::new(Object::new(key, view.revision(), value, Attributes::new()));
-        self.options.as_ref().is_none_or(|options| matches(options, &object)).then_some(object)
+        self.options.as_ref().is_none_or(|options| options.matches(&object)).then_some(object)
     }
 }
 

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use coracle_api::openapi::{self, DescriptionTable, v2};
-use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status};
+use coracle_api::openapi::{DescriptionTable, v2};
+use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status, openapi};
+use coracle_store::View;
 
 use crate::aggregator;
+use crate::options::ServerOptions;
 use crate::request::negotiate::{clauses, not_acceptable};
-use crate::route::Run;
 
 /// The documents of the built-in kinds, made when one is first asked for: most programs that embed a cluster never do.
 #[derive(Debug)]
@@ -125,8 +126,8 @@ impl Documents {
 }
 
 /// Answers a path below `/openapi/`.
-pub(crate) fn answer(run: &Run<'_>) -> Result<Response, Status> {
-    let Run { options, registry, request, .. } = *run;
+pub(crate) fn answer(options: &ServerOptions, view: &View, request: &Request) -> Result<Response, Status> {
+    let registry = &view.registry();
     let path = request.path.trim_end_matches('/');
     if path != "/openapi/v2" && !path.starts_with("/openapi/v3") {
         return Err(Status::unknown_path());
@@ -138,7 +139,8 @@ pub(crate) fn answer(run: &Run<'_>) -> Result<Response, Status> {
     let (group, version) = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
         ["v2"] => return documents.version_2(registry, request),
         ["v3"] => {
-            return Ok(Response::text(200, Bytes::from(documents.index(registry, aggregator::openapi_hashes(run)))));
+            let aggregated = aggregator::openapi_hashes(&options.documents, view);
+            return Ok(Response::text(200, Bytes::from(documents.index(registry, aggregated))));
         }
         ["v3", "api", version] => ("", version),
         ["v3", "apis", group, version] => (group, version),

@@ -4,7 +4,7 @@
 use coracle_api::{Method, Request, Response, Status};
 use serde_json::json;
 
-use crate::ServerOptions;
+use crate::options::ServerOptions;
 use crate::service_account::ISSUER;
 
 const CONFIGURATION: &str = "/.well-known/openid-configuration";

@@ -1,26 +1,20 @@
 //! The options of a cluster's API server, the same on every member.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::OpenApi;
-use crate::rbac::Authorizer;
+use coracle_kinds::authorize::{Access, Authorizer};
+use coracle_kinds::strategy::{Ranges, X509Parser};
+use coracle_store::View;
+
+use crate::openapi::OpenApi;
 
 /// Settings of the API server.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
     /// `gitVersion` of `/version`: semver, as in `v1.36.0+coracle.0.1.0`.
     pub git_version: String,
-    /// The first address of the service range.
-    pub service_network: Ipv4Addr,
-    /// Its prefix length.
-    pub service_prefix: u8,
-    /// The first address of the pod range; nodes get a /24 each, unless they ask for more.
-    pub pod_network: Ipv4Addr,
-    /// Its prefix length.
-    pub pod_prefix: u8,
-    /// The lowest and highest node port.
-    pub node_ports: (u16, u16),
+    /// The ranges of addresses and ports.
+    pub ranges: Ranges,
     /// The largest request body in bytes.
     pub max_body: usize,
     /// The size of all objects of a namespace from which the server refuses new ones. A small store lowers it ([`crate::store_quota`]).
@@ -45,24 +39,11 @@ pub struct ServerOptions {
     pub openapi: Arc<OpenApi>,
 }
 
-/// Pure functions over DER. The driver supplies them, because the library behind them links a source of randomness.
-#[derive(Clone, Copy, Debug)]
-pub struct X509Parser {
-    /// Verifies the signature of a certificate request, and returns whether its subject names this organization.
-    pub request_names: fn(&[u8], &str) -> Result<bool, String>,
-    /// Checks that the bytes are a certificate.
-    pub check_certificate: fn(&[u8]) -> Result<(), String>,
-}
-
 impl Default for ServerOptions {
     fn default() -> Self {
         Self {
             git_version: concat!("v1.36.0+coracle.", env!("CARGO_PKG_VERSION")).into(),
-            service_network: Ipv4Addr::new(10, 43, 0, 0),
-            service_prefix: 16,
-            pod_network: Ipv4Addr::new(10, 42, 0, 0),
-            pod_prefix: 16,
-            node_ports: (30_000, 32_767),
+            ranges: Ranges::default(),
             max_body: 3 << 20,
             max_namespace_bytes: 256 << 20,
             memory: None,
@@ -75,5 +56,12 @@ impl Default for ServerOptions {
             authorizer: Arc::default(),
             openapi: Arc::default(),
         }
+    }
+}
+
+impl ServerOptions {
+    /// The permissions in a view.
+    pub(crate) fn access<'a>(&'a self, view: &'a View) -> Access<'a> {
+        self.authorizer.access(view)
     }
 }

@@ -72,16 +72,3 @@ impl Verb {
         }
     }
 }
-
-/// The lower-case method, as messages about paths without a resource name it.
-pub(crate) fn method_word(method: Method) -> &'static str {
-    match method {
-        Method::Get => "get",
-        Method::Head => "head",
-        Method::Options => "options",
-        Method::Post => "post",
-        Method::Put => "put",
-        Method::Patch => "patch",
-        Method::Delete => "delete",
-    }
-}

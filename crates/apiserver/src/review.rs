@@ -2,19 +2,19 @@
 
 use coracle_api::apply::{UpdateOptions, track_update};
 use coracle_api::{Cause, Gvk, Status, UserInfo};
+use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes};
+use coracle_kinds::validation::field::{Causes, FieldPath};
+use coracle_kinds::validation::go_value::shown;
 use serde_json::{Value, json};
 
 use crate::answer::value_response;
-use crate::authorize::{Access, Attributes, ResourceAttributes};
 use crate::callout::{Asked, Callout, Purpose};
-use crate::context::Step;
+use crate::context::Run;
 use crate::decode;
 use crate::request::negotiate::{Shown, negotiate};
 use crate::request::options::WriteOptions;
 use crate::request::{ResourcePath, Verb};
-use crate::route::Run;
-use crate::validation::field::{Causes, FieldPath};
-use crate::validation::go_value::shown;
+use crate::step::Step;
 
 /// Answers a review; `None` when the path names no review.
 pub(crate) fn answer(run: &mut Run<'_>, path: &ResourcePath, verb: Verb) -> Option<Result<Step, Status>> {
@@ -68,11 +68,11 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
         return Ok(Step::Call(Callout::CheckToken { token }, Box::new(asked)));
     }
     let user = &run.request.user;
-    let authority = Access::of(run.options, run.view);
+    let authority = run.options.access(run.view);
     value["status"] = match &*gvk.kind {
         "SelfSubjectReview" => {
             value["metadata"]["creationTimestamp"] = run.now.wall.rfc3339().into();
-            json!({ "userInfo": user_info(user) })
+            json!({ "userInfo": user.to_value() })
         }
         "SelfSubjectRulesReview" => rules(authority, user, &value["spec"])?,
         kind => {
@@ -91,17 +91,6 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
         }
     };
     Ok(Step::Respond(value_response(encoding, 201, &value)))
-}
-
-pub(crate) fn user_info(user: &UserInfo) -> Value {
-    let mut info = json!({ "username": user.name, "groups": user.groups });
-    if !user.uid.is_empty() {
-        info["uid"] = user.uid.clone().into();
-    }
-    if !user.extra.is_empty() {
-        info["extra"] = json!(user.extra);
-    }
-    info
 }
 
 fn subject(spec: &Value) -> UserInfo {

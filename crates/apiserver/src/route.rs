@@ -2,90 +2,21 @@
 
 use std::sync::Arc;
 
-use coracle_api::{FieldSelector, ObjectKey, Registry, Request, Resource, Response, Status, UserInfo};
-use coracle_base::{Now, Rng};
+use coracle_api::aggregation::METRICS_GROUP;
+use coracle_api::{FieldSelector, ObjectKey, Request, Resource, Response, Status, UserInfo};
+use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes, effective_user};
+use coracle_kinds::builtin;
 use coracle_store::View;
 
-use crate::answer::Presenter;
-use crate::authorize::{Access, Attributes, ResourceAttributes, effective_user};
-use crate::context::{Annotations, Context, Proposal, Step};
-use crate::custom::{self, Custom};
+use crate::context::{Context, Routed, Run};
+use crate::custom::Custom;
+use crate::options::ServerOptions;
+use crate::proposal::Proposal;
+use crate::request::Verb;
 use crate::request::negotiate::{Encoding, Shown, negotiate};
 use crate::request::path::{self, ResourcePath, Target};
-use crate::request::{Verb, method_word};
-use crate::rules::Rules;
-use crate::webhook::Calls;
-use crate::{
-    Heartbeats, ServerOptions, aggregator, discovery, health, kinds, metrics, openapi, openid, review, store_quota,
-    subresource, verb,
-};
-
-/// The inputs of one run of a request.
-#[derive(Debug)]
-pub(crate) struct Run<'a> {
-    pub(crate) options: &'a ServerOptions,
-    pub(crate) registry: &'a Registry,
-    pub(crate) request: &'a Request,
-    pub(crate) view: &'a View,
-    pub(crate) heartbeats: &'a Heartbeats,
-    pub(crate) now: Now,
-    pub(crate) rng: &'a mut Rng,
-    pub(crate) warnings: &'a mut Vec<String>,
-    pub(crate) annotations: &'a mut Annotations,
-    pub(crate) calls: &'a mut Calls,
-    pub(crate) waited: bool,
-}
-
-/// The route of a resource request, kept to build its answer once its transaction is settled.
-#[derive(Clone, Debug)]
-pub(crate) struct Routed {
-    registry: Registry,
-    strategy: Arc<Rules>,
-    custom: Option<Custom>,
-    pub(crate) path: ResourcePath,
-    pub(crate) encoding: Encoding,
-}
-
-impl Routed {
-    /// The resource.
-    pub(crate) fn resource(&self) -> &Resource {
-        let ResourcePath { group, version, resource, .. } = &self.path;
-        let custom = self.custom.as_ref().map(Custom::resource);
-        custom.or_else(|| self.registry.by_path(group, version, resource)).expect("the path led to it before")
-    }
-
-    /// The presenter of its answer.
-    pub(crate) fn presenter(&self, now: Now) -> Presenter<'_> {
-        Presenter {
-            resource: self.resource(),
-            strategy: &self.strategy,
-            custom: self.custom.as_ref(),
-            encoding: self.encoding,
-            now,
-        }
-    }
-
-    fn context<'a>(&'a self, run: &'a mut Run<'_>) -> Context<'a> {
-        Context {
-            options: run.options,
-            registry: &self.registry,
-            request: run.request,
-            view: run.view,
-            heartbeats: run.heartbeats,
-            now: run.now,
-            rng: run.rng,
-            warnings: run.warnings,
-            annotations: run.annotations,
-            calls: run.calls,
-            resource: self.resource(),
-            strategy: &self.strategy,
-            custom: self.custom.as_ref(),
-            path: &self.path,
-            encoding: self.encoding,
-            waited: run.waited,
-        }
-    }
-}
+use crate::step::Step;
+use crate::{aggregator, custom, discovery, health, metrics, openapi, openid, review, store_quota, subresource, verb};
 
 /// Whether a client may make a request, judged by its path, query and headers. A driver that asks this first need not read the body of
 /// a request that is refused.
@@ -94,12 +25,10 @@ impl Routed {
 ///
 /// The refusal that the request gets regardless of its body.
 pub fn check_request(options: &ServerOptions, view: &View, request: &Request) -> Result<(), Status> {
-    let access = Access::of(options, view);
+    let access = options.access(view);
     let user = effective_user(access, request)?;
     match path::parse(&request.path) {
-        Target::Path => {
-            access.check(&user, &Attributes::Path { verb: method_word(request.method), path: &request.path })
-        }
+        Target::Path => access.check(&user, &Attributes::Path { verb: request.method.as_verb(), path: &request.path }),
         Target::Resource(path) => {
             let verb = Verb::of(request, &path).ok_or_else(Status::method_not_allowed)?;
             authorize(access, &user, request, &path, verb)
@@ -111,11 +40,11 @@ pub fn check_request(options: &ServerOptions, view: &View, request: &Request) ->
 pub(crate) fn run(run: &mut Run<'_>) -> Result<(Step, Option<Routed>), Status> {
     match path::parse(&run.request.path) {
         Target::Path => {
-            let (verb, path) = (method_word(run.request.method), run.request.path.as_str());
-            let access = Access::of(run.options, run.view);
+            let (verb, path) = (run.request.method.as_verb(), run.request.path.as_str());
+            let access = run.options.access(run.view);
             access.check(&run.request.user, &Attributes::Path { verb, path })?;
-            if let Some(step) = aggregator::pass_on(run)? {
-                return Ok((step, None));
+            if let Some(tunnel) = aggregator::pass_on(run.view, run.request)? {
+                return Ok((Step::Tunnel(tunnel), None));
             }
             Ok((Step::Respond(without_resource(run)?), None))
         }
@@ -131,16 +60,17 @@ fn without_resource(run: &Run<'_>) -> Result<Response, Status> {
         return response;
     }
     if run.request.path.starts_with("/openapi/") {
-        return openapi::answer(run);
+        return openapi::answer(run.options, run.view, run.request);
     }
-    aggregator::merged(run, &|request| discovery::answer(run.options, run.registry, request))
+    let own = |request: &Request| discovery::answer(run.options, run.registry, request);
+    aggregator::merged(&run.options.documents, run.view, run.request, &own)
 }
 
 fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Routed>), Status> {
     let Some(verb) = Verb::of(run.request, &path) else { return Err(Status::method_not_allowed()) };
-    authorize(Access::of(run.options, run.view), &run.request.user, run.request, &path, verb)?;
-    if let Some(step) = aggregator::pass_on(run)? {
-        return Ok((step, None));
+    authorize(run.options.access(run.view), &run.request.user, run.request, &path, verb)?;
+    if let Some(tunnel) = aggregator::pass_on(run.view, run.request)? {
+        return Ok((Step::Tunnel(tunnel), None));
     }
     if let Some(answer) = review::answer(run, &path, verb) {
         return Ok((answer?, None));
@@ -171,7 +101,7 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     let custom = Custom::of(run.registry, resource);
     let (registry, strategy) = match custom.as_ref().map(Custom::version) {
         Some(version) => (run.registry.with_schema(Arc::clone(&version.schema)), Arc::clone(&version.rules)),
-        None => (run.registry.clone(), Arc::clone(kinds::rules_of(&resource.published()))),
+        None => (run.registry.clone(), Arc::clone(builtin::rules_of(&resource.published()))),
     };
     run.warnings.extend(strategy.deprecation.as_deref().map(str::to_owned));
     let routed = Routed { registry, strategy, custom, path, encoding };
@@ -237,7 +167,7 @@ fn authorize(
 }
 
 fn on_object(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
-    if context.resource.group_resource.group == metrics::GROUP {
+    if context.resource.group_resource.group == METRICS_GROUP {
         return metrics::ask(context, verb);
     }
     match verb {
@@ -280,4 +210,16 @@ pub(crate) fn delete_one(run: &mut Run<'_>, routed: &Routed, key: &ObjectKey) ->
         }
         _ => None,
     })
+}
+
+/// Authorizes a non-resource path that the driver serves itself. Returns the user, after impersonation.
+///
+/// # Errors
+///
+/// A 403 that names the forbidden action.
+pub fn check_path(options: &ServerOptions, view: &View, request: &Request) -> Result<UserInfo, Status> {
+    let access = options.access(view);
+    let user = effective_user(access, request)?;
+    access.check(&user, &Attributes::Path { verb: request.method.as_verb(), path: &request.path })?;
+    Ok(user)
 }

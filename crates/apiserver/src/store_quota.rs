@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use coracle_api::resources::{ENDPOINT_SLICES, EVENTS, NODES};
 use coracle_api::settings::{CLUSTERS, NAME};
 use coracle_api::{Method, ObjectKey, Status, UserInfo};
+use coracle_kinds::authorize::node;
 use coracle_store::{Transaction, View, stored_size};
 use serde::Deserialize;
 
-use crate::ServerOptions;
-use crate::authorize::{may_do_everything, node};
-use crate::context::{Context, settings};
+use crate::context::Context;
+use crate::options::ServerOptions;
 
 /// The store gets one part in this many of the memory. Snapshots, the log, the watch window and caches multiply its size by about four.
 const MEMORY_PARTS: u64 = 8;
@@ -52,7 +52,7 @@ struct RecordSpec {
 
 /// The store's quota, in the bytes of [`View::size`]: the cluster's setting, or an eighth of the smallest member's memory.
 pub fn of(options: &ServerOptions, view: &View) -> u64 {
-    let set = settings(view).store_quota_bytes;
+    let set = view.settings().store_quota_bytes;
     if set > 0 {
         return set;
     }
@@ -132,5 +132,5 @@ fn priority(context: &Context<'_>, key: &ObjectKey, is_new: bool) -> Option<Prio
 
 /// Whether a user is a node, a controller or another part of this program.
 fn is_component(user: &UserInfo) -> bool {
-    node::name_of(user).is_some() || (user.name.starts_with("system:") && may_do_everything(user))
+    node::name_of(user).is_some() || (user.name.starts_with("system:") && user.is_master())
 }

@@ -9,9 +9,10 @@ mod tunnel;
 
 use coracle_api::{Resource, Status};
 
-use crate::context::{Context, Step};
+use crate::context::Context;
 use crate::error;
 use crate::request::Verb;
+use crate::step::Step;
 use crate::verb::{get, patch, update};
 
 /// Whether a resource has a subresource. Those that are streams, or not here yet, may be missing from discovery.

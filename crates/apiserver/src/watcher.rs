@@ -13,17 +13,16 @@ use bytes::Bytes;
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::{Object, Resource, Revision};
 use coracle_base::{Instant, Now};
+use coracle_kinds::rules::Rules;
 use coracle_store::{Change, View};
 
 use self::custom::Converter;
-use crate::answer::{self, Presenter};
+use crate::answer::Presenter;
 use crate::context::Context;
-use crate::error;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
-use crate::rules::Rules;
-use crate::verb::list;
 use crate::webhook::Calls;
+use crate::{answer, error};
 
 /// At most this many events in one poll: a slow client's backlog is told in slices, so that no poll takes long.
 const EVENTS_MAX: usize = 256;
@@ -230,7 +229,7 @@ impl Watcher {
 
     fn takes(&self, object: &Object) -> bool {
         self.namespace.as_deref().is_none_or(|namespace| &*object.key().namespace == namespace)
-            && list::matches(&self.options, object)
+            && self.options.matches(object)
     }
 
     fn presenter(&self, now: Now) -> Presenter<'_> {

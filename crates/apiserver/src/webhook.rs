@@ -4,7 +4,6 @@
 //! The machine hands the call to the driver. Then it runs the verb again with the same view, time and generator, and the
 //! verb finds the answer. So a verb has no state between calls, and it must make the same calls in the same order each time.
 
-mod client;
 mod script;
 
 use std::sync::Arc;
@@ -13,10 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::{Response, Status};
 use coracle_base::Rng;
+use coracle_kinds::client_config::ClientConfig;
 use serde_json::Value;
 
-pub use self::client::ClientConfig;
-pub(crate) use self::client::{check_client_config, default_client_config};
 pub use self::script::WebhookScript;
 
 /// How many bytes of answers one run of a request keeps.

@@ -47,6 +47,11 @@ impl Rng {
         let hex = format!("{bits:032x}");
         format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
     }
+
+    /// A UUID that depends only on `source`, so that all members compute the same one.
+    pub fn uuid_of(source: &str) -> String {
+        Self::seeded(source.bytes().fold(0, |seed, byte| Self::seeded(seed ^ u64::from(byte)).next_u64())).uuid()
+    }
 }
 
 #[cfg(test)]

@@ -94,8 +94,8 @@ impl Api for ApiServer {
 
 /// The ranges of addresses of pods and of Services.
 pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
-    let pods = Range { network: options.pod_network, prefix: options.pod_prefix };
-    (pods, Range { network: options.service_network, prefix: options.service_prefix })
+    let pods = Range { network: options.ranges.pod_network, prefix: options.ranges.pod_prefix };
+    (pods, Range { network: options.ranges.service_network, prefix: options.ranges.service_prefix })
 }
 
 /// The traffic through all members, and whether every living member has answered.

@@ -359,7 +359,7 @@ impl Member {
     /// Serves HTTPS, and other members where there is a network.
     pub(crate) fn serve(&mut self, site: &Site, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
         let process = Arc::clone(&self.process);
-        let presence = Presence::new(site, self.id, address, process.options.service_network)?;
+        let presence = Presence::new(site, self.id, address, process.options.ranges.service_network)?;
         let _ = process.origin.certificate.set(Arc::clone(&presence.certificate));
         let doors = Doors { api: presence.certificate.config()?, network: site.peers.network().cloned() };
         if let Some(network) = &doors.network {

@@ -68,12 +68,12 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     add(INGRESS_CLASSES, "", class);
     let range = json!({
         "kind": "ServiceCIDR", "apiVersion": "networking.k8s.io/v1", "metadata": {"name": "kubernetes"},
-        "spec": {"cidrs": [format!("{}/{}", options.service_network, options.service_prefix)]},
+        "spec": {"cidrs": [format!("{}/{}", options.ranges.service_network, options.ranges.service_prefix)]},
     });
     add(SERVICE_CIDRS, "", range);
     front_proxy(options, &mut add);
     flow_control(&mut add);
-    let first = Ipv4Addr::from(u32::from(options.service_network) + 1);
+    let first = Ipv4Addr::from(u32::from(options.ranges.service_network) + 1);
     add(
         SERVICES,
         "default",
@@ -162,7 +162,7 @@ fn front_proxy(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str
 /// It selects nothing: every node answers for it itself.
 fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
     let key = ObjectKey::new(SERVICES, "kube-system", "kube-dns");
-    let address = u32::from(options.service_network) + DNS_ADDRESS;
+    let address = u32::from(options.ranges.service_network) + DNS_ADDRESS;
     let held = view.allocations("service-addresses");
     let is_taken = held.iter().any(|(value, owner)| *value == u64::from(address) && *owner != key);
     let mut object = json!({
@@ -179,7 +179,7 @@ fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
             "type": "ClusterIP",
         },
     });
-    if !is_taken && options.service_prefix <= DNS_PREFIX_MAX {
+    if !is_taken && options.ranges.service_prefix <= DNS_PREFIX_MAX {
         object["spec"]["clusterIP"] = Ipv4Addr::from(address).to_string().into();
     }
     (key, object)

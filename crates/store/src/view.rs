@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::{fmt, iter};
 
+use coracle_api::settings::{ClusterSettings, SettingsObject};
 use coracle_api::{GroupResource, Object, ObjectKey, Registry, Revision, Uid};
 use coracle_base::Timestamp;
 use serde::de::DeserializeOwned;
@@ -215,6 +216,12 @@ impl View {
     /// [`Self::object`] and [`Self::decode`] in one.
     pub fn typed<T: DeserializeOwned + Send + Sync + 'static>(&self, key: &ObjectKey) -> Option<Arc<T>> {
         self.decode(self.object(key)?)
+    }
+
+    /// The cluster's settings, or their defaults while none are stored.
+    pub fn settings(&self) -> ClusterSettings {
+        self.typed::<SettingsObject>(&ClusterSettings::key())
+            .map_or_else(ClusterSettings::default, |object| object.spec)
     }
 
     /// Applies a transaction to this state as a dry run, without checking the leader's term.

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::json::set_kind;
 use coracle_api::schema::TypeId;
 use coracle_api::{Gvk, Resource, Status};
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use crate::context::Context;
 use crate::custom::Custom;
 use crate::decode;
 use crate::request::options::DeleteOptions;
-use crate::review::user_info;
 
 /// A request's operation. A patch is an update, or a creation where it makes the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +149,7 @@ impl Attributes {
             "name": stated(&self.name),
             "namespace": stated(&self.namespace),
             "operation": self.operation.as_str(),
-            "userInfo": user_info(&context.request.user),
+            "userInfo": context.request.user.to_value(),
             "dryRun": self.dry_run,
         }));
         request["options"] = self.options.clone();
@@ -182,7 +182,7 @@ impl Attributes {
             let type_id = self.type_id(context, matched)?;
             let decoded = decode_value(&context.schema_of(matched), type_id, mutated, Strictness::Ignore);
             object = decoded.map_err(Status::internal)?.value;
-            decode::set_kind(kind, &mut object);
+            set_kind(kind, &mut object);
         }
         if self.other_kind.is_none() {
             object = self.convert(context, Cow::Owned(object), matched, context.resource)?.into_owned();

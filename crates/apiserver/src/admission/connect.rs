@@ -1,12 +1,12 @@
 //! Admission of exec, attach, port-forward and proxy. The object is the request's options, such as PodExecOptions.
 
 use coracle_api::Status;
+use coracle_api::json::set_kind;
 use serde_json::{Value, json};
 
 use super::attributes::without_nulls;
 use super::{Attributes, Operation, mutates, run_mutators, run_validators, validates};
 use crate::context::Context;
-use crate::decode;
 use crate::request::options::flag;
 
 /// Runs both chains over a connection, and returns its options as admission left them.
@@ -21,7 +21,7 @@ pub(crate) fn connect(context: &mut Context<'_>) -> Result<Value, Status> {
     }
     let mut attributes = Attributes::new(context, Operation::Connect, options, Value::Null);
     let kind = attributes.kind(context.resource).clone();
-    decode::set_kind(&kind, &mut attributes.object);
+    set_kind(&kind, &mut attributes.object);
     run_mutators(context, &mut attributes)?;
     run_validators(context, &attributes)?;
     Ok(attributes.object)

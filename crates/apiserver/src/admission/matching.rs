@@ -2,13 +2,13 @@
 //!
 //! Source: <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#matching-requests-rules>.
 
+use coracle_api::json::{items, text};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::{LabelSelector, Metadata, ObjectKey, Resource, Status};
 use serde_json::Value;
 
 use super::{Attributes, Operation};
 use crate::context::Context;
-use crate::kinds::value::{items, text};
 
 /// `RuleWithOperations`, with the `resourceNames` that policies add.
 #[derive(Debug)]

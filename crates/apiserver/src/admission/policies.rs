@@ -3,18 +3,20 @@
 //! Policies run in the order of their names, then of their bindings' names. A policy applies from the write of its binding on.
 
 mod mutating;
-pub(crate) mod params;
-pub(crate) mod type_checking;
+mod params;
 mod validating;
 
 use std::cell::Cell;
 use std::sync::Arc;
 
+use coracle_api::json::{items, text};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::{GroupResource, Object, ObjectKey, Resource, Status};
 use coracle_cel::{
-    Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program, Type, Variable,
+    Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program, Variable,
 };
+use coracle_kinds::match_conditions::Conditions;
+use coracle_kinds::policy::{compose, env_of};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -22,10 +24,8 @@ pub(super) use self::mutating::mutate;
 pub(super) use self::validating::validate;
 use super::Attributes;
 use super::attributes::Versioned;
-use super::conditions::Conditions;
 use super::matching::Matcher;
 use crate::context::Context;
-use crate::kinds::value::{items, text};
 
 /// The cost of all policies in one pass at most. Kubernetes has a budget for each binding and parameter, and a timeout for the sum.
 const PASS_COST_MAX: u64 = 10 * BUDGET;
@@ -49,18 +49,6 @@ struct Policy {
     /// The keys and the values of `spec.auditAnnotations`.
     annotations: Vec<(String, Expression)>,
     mutations: Vec<mutating::Mutation>,
-}
-
-/// The variables of a policy's match conditions. Its other expressions also have `variables`.
-pub(crate) fn env_of(spec: &Value) -> Env {
-    if spec["paramKind"].is_null() { Env::admission() } else { Env::admission().variable("params", Type::DYN) }
-}
-
-fn compose(env: &mut Env, spec: &Value) -> Vec<Variable> {
-    items(spec, "variables")
-        .iter()
-        .map(|variable| env.compose(text(variable, "name"), text(variable, "expression")))
-        .collect()
 }
 
 impl From<Value> for Policy {

@@ -7,22 +7,22 @@ mod review;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::json::{items, text};
 use coracle_api::resources::{MUTATING_WEBHOOK_CONFIGURATIONS, VALIDATING_WEBHOOK_CONFIGURATIONS};
 use coracle_api::{GroupResource, Resource, Status, patch};
 use coracle_cel::{Admission, Env};
+use coracle_kinds::authorize::node;
+use coracle_kinds::client_config::{ClientConfig, REVIEW_VERSIONS};
+use coracle_kinds::match_conditions::Conditions;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-pub(crate) use self::review::VERSIONS;
 use self::review::{Phase, Verdict};
 use super::attributes::Versioned;
-use super::conditions::Conditions;
 use super::matching::Matcher;
 use super::{Attributes, PATCH_ANNOTATION, Reinvocation, annotate, warn};
-use crate::authorize::node;
 use crate::context::Context;
-use crate::kinds::value::{items, text};
-use crate::webhook::{ClientConfig, Reply, WebhookCall};
+use crate::webhook::{Reply, WebhookCall};
 
 /// Room for an answer that repeats both objects, as many webhooks do, and replaces one of them in base64.
 const ANSWER_BYTES_MAX: usize = 12 << 20;
@@ -52,7 +52,7 @@ struct Webhook {
 impl From<Value> for Configuration {
     fn from(object: Value) -> Self {
         let env = Env::admission();
-        let known = |version: &Value| VERSIONS.into_iter().find(|known| version == known);
+        let known = |version: &Value| REVIEW_VERSIONS.into_iter().find(|known| version == known);
         let read = |webhook: &Value| Webhook {
             configuration: text(&object["metadata"], "name").to_owned(),
             name: text(webhook, "name").to_owned(),
@@ -60,7 +60,7 @@ impl From<Value> for Configuration {
             matcher: Matcher::of_webhook(webhook),
             conditions: Conditions::compile(&env, &webhook["matchConditions"]),
             timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or_default()),
-            version: items(webhook, "admissionReviewVersions").iter().find_map(known).unwrap_or(VERSIONS[0]),
+            version: items(webhook, "admissionReviewVersions").iter().find_map(known).unwrap_or(REVIEW_VERSIONS[0]),
             ignores_failures: webhook["failurePolicy"] == "Ignore",
             is_reinvocable: webhook["reinvocationPolicy"] == "IfNeeded",
         };

@@ -6,15 +6,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::aggregation::{LOCAL_MESSAGE, LOCAL_REASON};
+use coracle_api::json::{items, text};
 use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES};
 use coracle_api::{Endpoint, Method, ObjectKey, Request, Response, Revision, UserInfo};
 use coracle_base::{Instant, Now};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{ApiService, Backend, local};
-use crate::kinds::value::{items, text};
-use crate::{ServerOptions, WebhookOutcome};
+use super::{ApiService, Backend};
+use crate::options::ServerOptions;
+use crate::webhook::WebhookOutcome;
 
 /// How often a server that answers is asked again, as in Kubernetes.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -99,7 +101,7 @@ impl Checker {
         for service in ApiService::all(view) {
             let finding = match service.backend.as_ref().map(|backend| (backend, unreachable(view, &backend.endpoint)))
             {
-                None => Some((local::REASON, local::MESSAGE.to_owned())),
+                None => Some((LOCAL_REASON, LOCAL_MESSAGE.to_owned())),
                 Some((_, Some(finding))) => Some(finding),
                 Some((backend, None)) => {
                     let known = before.remove(&service.name).filter(|known| known.backend == *backend);
@@ -183,7 +185,7 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
 
 /// The request that sets the condition `Available`, where it differs. Other conditions stay.
 fn write(view: &View, service: &ApiService, (reason, message): Finding, now: Now) -> Option<Request> {
-    let (old, status) = (&service.condition, if matches!(reason, "Passed" | local::REASON) { "True" } else { "False" });
+    let (old, status) = (&service.condition, if matches!(reason, "Passed" | LOCAL_REASON) { "True" } else { "False" });
     if old["status"] == status && old["reason"] == reason && old["message"] == message {
         return None;
     }

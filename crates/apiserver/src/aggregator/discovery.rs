@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use coracle_api::json::{items, text};
 use coracle_api::registry::version_priority;
 use coracle_api::{GroupVersion, Request, Response, Status, openapi};
+use coracle_store::View;
 use serde_json::{Value, json};
 
 use super::{ApiService, local};
-use crate::kinds::value::{items, text};
-use crate::route::Run;
 
 /// How many resources of one version are kept.
 const RESOURCES_MAX: usize = 20_000;
@@ -68,12 +68,12 @@ impl Documents {
 }
 
 /// The path below `/openapi/v3/` of each version that an aggregated server has, with the hash of its document, if any.
-pub(crate) fn openapi_hashes(run: &Run<'_>) -> Vec<(String, Option<String>)> {
+pub(crate) fn openapi_hashes(documents: &Documents, view: &View) -> Vec<(String, Option<String>)> {
     let entry = |service: Arc<ApiService>| {
-        let hash = run.options.documents.of(&service).and_then(|document| document.openapi_hash);
+        let hash = documents.of(&service).and_then(|document| document.openapi_hash);
         (format!("apis/{}/{}", service.group, service.version), hash)
     };
-    ApiService::all(run.view).filter(|service| service.serving().is_some()).map(entry).collect()
+    ApiService::all(view).filter(|service| service.serving().is_some()).map(entry).collect()
 }
 
 /// An APIResourceList in the aggregated form. Only values of the right type carry over: one bad entry would break every client.
@@ -112,25 +112,30 @@ fn take_list(value: &mut Value) -> Vec<Value> {
 }
 
 /// Answers a discovery path. `own` gives the answer of a server without aggregated ones.
-pub(crate) fn merged(run: &Run<'_>, own: &dyn Fn(&Request) -> Result<Response, Status>) -> Result<Response, Status> {
-    let asked = match run.request.path.trim_matches('/') {
+pub(crate) fn merged(
+    documents: &Documents,
+    view: &View,
+    request: &Request,
+    own: &dyn Fn(&Request) -> Result<Response, Status>,
+) -> Result<Response, Status> {
+    let asked = match request.path.trim_matches('/') {
         "apis" => None,
         path => Some(path.strip_prefix("apis/").unwrap_or("/")),
     };
     let mut remote: BTreeMap<String, Vec<Arc<ApiService>>> = BTreeMap::new();
-    for service in ApiService::all(run.view) {
+    for service in ApiService::all(view) {
         if asked.is_none_or(|group| group == service.group) && service.serving().is_some() {
             remote.entry(service.group.clone()).or_default().push(service);
         }
     }
     if remote.is_empty() {
-        return own(run.request);
+        return own(request);
     }
     // One group is cut out of the older form of the whole list.
-    let accept = run.request.accept.clone().filter(|_| asked.is_none());
-    let mut response = own(&Request { path: "/apis".into(), accept, headers: Vec::new(), ..run.request.clone() })?;
+    let accept = request.accept.clone().filter(|_| asked.is_none());
+    let mut response = own(&Request { path: "/apis".into(), accept, headers: Vec::new(), ..request.clone() })?;
     let mut list = response.value();
-    let documents = (list["kind"] == "APIGroupDiscoveryList").then_some(&*run.options.documents);
+    let documents = (list["kind"] == "APIGroupDiscoveryList").then_some(documents);
     let field = if documents.is_some() { "items" } else { "groups" };
     let name_of = |group: &Value| text(group.get("metadata").unwrap_or(group), "name").to_owned();
     let mut groups: Vec<_> =
@@ -151,7 +156,7 @@ pub(crate) fn merged(run: &Run<'_>, own: &dyn Fn(&Request) -> Result<Response, S
     let body = list.to_string();
     if let Some((_, etag)) = response.headers.iter_mut().find(|(name, _)| *name == "etag") {
         *etag = format!("\"{}\"", openapi::hash(body.as_bytes()));
-        if run.request.header("if-none-match") == Some(etag) {
+        if request.header("if-none-match") == Some(etag) {
             return Ok(Response { status: 304, body: Vec::new(), ..response });
         }
     }

@@ -6,13 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_api::aggregation::{METRICS_GROUP, local_status};
 use coracle_api::resources::{API_SERVICES, NAMESPACES};
 use coracle_api::{Attributes, GroupVersion, Object, ObjectKey};
-use coracle_base::Timestamp;
-use serde_json::{Value, json};
-
-use crate::context::Context;
-use crate::{derived, metrics};
+use coracle_base::Rng;
+use coracle_store::View;
+use serde_json::json;
 
 /// The group of APIServices. It has no APIService, and discovery names it first.
 const GROUP: &str = "apiregistration.k8s.io";
@@ -42,8 +41,6 @@ const PRIORITIES: [(&str, i64); 21] = [
 ];
 /// The priorities of a custom group and of its versions.
 const CUSTOM: (i64, i64) = (1000, 100);
-pub(super) const REASON: &str = "Local";
-pub(super) const MESSAGE: &str = "Local APIServices are always available";
 
 /// The priorities of a group that this server serves, and of its versions.
 pub(super) fn priorities(group: &str) -> (i64, i64) {
@@ -51,36 +48,27 @@ pub(super) fn priorities(group: &str) -> (i64, i64) {
     PRIORITIES.iter().find(|(name, _)| *name == group).map_or(CUSTOM, |(_, priority)| (*priority, of_version))
 }
 
-/// The status of a local APIService.
-pub(crate) fn status(since: Timestamp) -> Value {
-    json!({"conditions": [
-        {"type": "Available", "status": "True", "lastTransitionTime": since.rfc3339(), "reason": REASON, "message": MESSAGE},
-    ]})
-}
-
-/// The entries that no stored APIService replaces; none for a request about another resource.
-pub(crate) fn entries(context: &Context<'_>) -> Vec<Arc<Object>> {
-    if context.resource.group_resource != API_SERVICES {
-        return Vec::new();
-    }
+/// The entries that no stored APIService replaces.
+pub(crate) fn entries(view: &View) -> Vec<Arc<Object>> {
     // Local APIServices are as old as the cluster.
-    let Some(origin) = context.view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else { return Vec::new() };
+    let Some(origin) = view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else { return Vec::new() };
     let created = origin.metadata().creation_timestamp.unwrap_or_default();
-    let versions: BTreeSet<_> = context.registry.resources().map(|resource| &resource.gvk.group_version).collect();
+    let registry = view.registry();
+    let versions: BTreeSet<_> = registry.resources().map(|resource| &resource.gvk.group_version).collect();
     let entry = |GroupVersion { group, version }: &GroupVersion| {
         let name = format!("{version}.{group}");
         let key = ObjectKey::new(API_SERVICES, "", &name);
-        if group == GROUP || group == metrics::GROUP || context.view.object(&key).is_some() {
+        if group == GROUP || group == METRICS_GROUP || view.object(&key).is_some() {
             return None;
         }
         let priorities = priorities(group);
         let mut value = json!({
             "metadata": {
-                "name": name, "uid": derived::uid(&name), "creationTimestamp": created.rfc3339(),
+                "name": name, "uid": Rng::uuid_of(&name), "creationTimestamp": created.rfc3339(),
                 "labels": {"kube-aggregator.kubernetes.io/automanaged": if priorities == CUSTOM { "true" } else { "onstart" }},
             },
             "spec": {"version": version, "groupPriorityMinimum": priorities.0, "versionPriority": priorities.1},
-            "status": status(created),
+            "status": local_status(created),
         });
         if !group.is_empty() {
             value["spec"]["group"] = json!(group);

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api::aggregation::CONTENT_REMAINING;
+use coracle_api::json::{items, text};
 use coracle_api::resources::{API_SERVICES, NAMESPACES};
 use coracle_api::{Metadata, Method, Object, OwnerReference, Request, Resource, Response, Revision, Uid, UserInfo};
 use coracle_base::Timestamp;
+use coracle_kinds::validation::name::path_segment_name;
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use super::ApiService;
-use crate::ServerOptions;
-use crate::kinds::value::{items, text};
-use crate::validation::name::path_segment_name;
+use crate::options::ServerOptions;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";

@@ -1,11 +1,11 @@
 //! `meta.k8s.io/v1` Table: the format that `kubectl get` prints.
 
 use coracle_api::Object;
+use coracle_kinds::rules::{Column, Row};
 use serde_json::Value;
 
 use super::{ListMeta, Presenter, write_partial};
 use crate::request::negotiate::IncludeObject;
-use crate::rules::{Column, Row};
 
 impl Presenter<'_> {
     /// Appends a Table of one object.

@@ -6,20 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Fields::{All, Only};
-use coracle_api::apply::Versions;
-use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
-use coracle_api::schema::{Schema, TypeId};
+use coracle_api::json::{items, restore, text};
 use coracle_api::{Attributes, Cause, Object, Revision, Status};
+use coracle_kinds::client_config::ClientConfig;
+use coracle_kinds::custom::{STAMP, STORED_VERSION};
+use coracle_kinds::validation::field::{Causes, FieldPath};
+use coracle_kinds::validation::{label, meta};
 use coracle_store::{View, Write};
 use serde_json::{Value, json};
 
-use super::{Custom, STAMP, STORED_VERSION};
-use crate::context::{Context, Finish, Proposal};
-use crate::kinds::value::{default, items, restore, text};
-use crate::validation::field::{Causes, FieldPath};
-use crate::validation::{label, meta};
-use crate::verb::create::put;
-use crate::webhook::{Calls, ClientConfig, Reply, WebhookCall};
+use super::Custom;
+use crate::proposal::{Finish, Proposal, put};
+use crate::webhook::{Calls, Reply, WebhookCall};
 
 /// How long a conversion may take, as in Kubernetes.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +30,7 @@ const GROWTH_BYTES_MAX: usize = 64 << 20;
 
 /// The conversion webhook of a definition.
 #[derive(Debug)]
-pub(super) struct Webhook {
+pub(crate) struct Webhook {
     client: Arc<ClientConfig>,
     /// The `apiVersion` of its ConversionReviews.
     review_version: String,
@@ -124,7 +122,7 @@ impl Custom {
     }
 
     /// Returns the objects that had another version.
-    fn convert_without_defaults<'a>(
+    pub(crate) fn convert_without_defaults<'a>(
         &self,
         calls: &mut Calls,
         objects: &'a mut [Value],
@@ -163,7 +161,7 @@ impl Custom {
         Ok(others)
     }
 
-    fn webhook(&self) -> Option<&Webhook> {
+    pub(crate) fn webhook(&self) -> Option<&Webhook> {
         let read = || {
             let stored = self.definition.object.fields(Only(&[("spec", Only(&[("conversion", All)]))]));
             let webhook = &stored["spec"]["conversion"]["webhook"];
@@ -173,59 +171,6 @@ impl Custom {
             Some(Webhook { client, review_version: format!("apiextensions.k8s.io/{version}") })
         };
         self.compiled.webhook.get_or_init(read).as_ref()
-    }
-}
-
-/// Converts objects for the record of managed fields. It converts autoscalers, and custom kinds with a webhook.
-pub(crate) struct Converter<'a, 'b> {
-    context: &'a mut Context<'b>,
-    /// The first failure, or the wait for the webhook. No call follows it, so each run makes its calls in the same order.
-    pub(crate) outcome: Result<(), Status>,
-}
-
-impl<'a, 'b> Converter<'a, 'b> {
-    pub(crate) fn new(context: &'a mut Context<'b>) -> Self {
-        Self { context, outcome: Ok(()) }
-    }
-
-    fn autoscalers(&self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
-        let (registry, asked) = (self.context.registry, self.context.resource);
-        let resource_of = |api_version: &str| {
-            let (group, version) = api_version.split_once('/')?;
-            registry
-                .by_gvk(group, version, &asked.gvk.kind)
-                .filter(|found| found.group_resource == asked.group_resource)
-        };
-        let target = resource_of(api_version)?;
-        let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
-        for object in objects.iter_mut().filter(|object| text(object, "apiVersion") != api_version) {
-            // Pruning may have removed the spec, and the views skip an object without one.
-            default(object, "spec", json!({}));
-            let source = resource_of(text(object, "apiVersion")).unwrap_or(asked);
-            source.to_stored(object);
-            target.from_stored(object);
-            object["apiVersion"] = api_version.into();
-        }
-        Some((Arc::clone(registry.schema()), target.type_id, objects))
-    }
-}
-
-impl Versions for Converter<'_, '_> {
-    fn convert(&mut self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
-        if self.context.resource.group_resource == HORIZONTAL_POD_AUTOSCALERS {
-            return self.autoscalers(objects, api_version);
-        }
-        let custom = self.context.custom.filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
-        let version = api_version.strip_prefix(&*custom.definition.group_resource.group)?.strip_prefix('/')?;
-        let target = custom.in_version(version)?;
-        let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
-        for object in &mut objects {
-            // Pruning may have removed the metadata, and webhooks rely on it.
-            default(object, "metadata", json!({"name": self.context.path.name}));
-        }
-        self.outcome = target.convert_without_defaults(self.context.calls, &mut objects).map(drop);
-        // All versions of a custom kind have the same type id, each in its own table.
-        self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), self.context.resource.type_id, objects))
     }
 }
 

@@ -3,7 +3,7 @@
 use coracle_api::{Registry, Resource, Subresource};
 use serde_json::{Value, json};
 
-use crate::ServerOptions;
+use crate::options::ServerOptions;
 
 /// `/api`.
 pub(super) fn versions(options: &ServerOptions) -> Value {

@@ -10,8 +10,8 @@ use coracle_store::{Refused, Transaction};
 
 use super::Proposed;
 use super::retries::Retries;
-use crate::error;
-use crate::route::{self, Routed, Run};
+use crate::context::{Routed, Run};
+use crate::{error, route};
 
 /// The most deletions of a collection in one round. They fill one log entry without delaying other requests on the thread.
 const ROUND_MAX: usize = 512;

@@ -1,10 +1,9 @@
 //! The query as `ListOptions`, `CreateOptions`, `UpdateOptions`, `PatchOptions` and `DeleteOptions`, with Kubernetes' checks.
 
 use coracle_api::{Body, Cause, FieldSelector, LabelSelector, Request, Resource, Revision, Status};
+use coracle_kinds::rules::Rules;
+use coracle_kinds::validation::field::{field_cause, forbidden_cause, not_supported_cause, required_cause};
 use serde_json::Value;
-
-use crate::error::{field_cause, forbidden_cause, not_supported_cause, required_cause};
-use crate::rules::Rules;
 
 /// The longest field manager, in characters.
 const FIELD_MANAGER_MAX: usize = 128;
@@ -140,6 +139,11 @@ impl ListOptions {
             return Err(Status::bad_request("specifying resource version is not allowed when using continue"));
         }
         Ok(())
+    }
+
+    /// Whether the selectors take an object.
+    pub(crate) fn matches(&self, object: &coracle_api::Object) -> bool {
+        self.labels.matches(&object.metadata().labels) && self.fields.matches(|field| field_of(object, field))
     }
 
     /// Whether anything is selected at all.
@@ -377,7 +381,7 @@ pub(crate) fn has_body(request: &Request) -> bool {
 }
 
 /// The fields that every kind can be selected by, and the kind's own, of one object.
-pub(crate) fn field_of<'a>(object: &'a coracle_api::Object, field: &str) -> &'a str {
+fn field_of<'a>(object: &'a coracle_api::Object, field: &str) -> &'a str {
     match field {
         "metadata.name" => &object.key().name,
         "metadata.namespace" => &object.key().namespace,

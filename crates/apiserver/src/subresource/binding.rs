@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use coracle_api::resources::PODS;
 use coracle_api::{GroupResource, Object, ObjectKey, Outline, Response, Status};
+use coracle_kinds::builtin::add_topology;
+use coracle_kinds::validation::field::{Causes, FieldPath};
 use coracle_store::{Precondition, Transaction};
 use serde_json::{Value, json};
 
-use crate::context::{Context, Finish, Proposal, Step};
-use crate::kinds::pod::add_topology;
+use crate::context::Context;
+use crate::proposal::{Finish, Proposal, check_storable, put_body};
 use crate::request::options::WriteOptions;
-use crate::validation::field::{Causes, FieldPath};
-use crate::verb::create::{check_namespace, check_storable, put_body};
+use crate::step::Step;
+use crate::verb::create::check_namespace;
 use crate::{admission, decode};
 
 /// How conflicts of a binding name it.

@@ -1,16 +1,18 @@
 //! `pods/eviction`: a deletion that a disruption budget may refuse.
 
-pub(crate) mod budget;
+mod budget;
 
 use coracle_api::Status;
+use coracle_api::json::{items, set};
 use coracle_base::Now;
+use coracle_kinds::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
 use super::binding::success;
-use crate::context::{Context, Finish, Step};
-use crate::error::invalid_cause;
-use crate::kinds::value::{items, set};
+use crate::context::Context;
+use crate::proposal::Finish;
 use crate::request::options::{DeleteOptions, WriteOptions};
+use crate::step::Step;
 use crate::verb::delete::{self, Plan};
 use crate::verb::get::existing;
 use crate::{admission, decode};

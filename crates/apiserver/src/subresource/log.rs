@@ -4,12 +4,13 @@ use std::fmt::Write as _;
 
 use coracle_api::{Request, Response, Status, Uid};
 use coracle_base::Timestamp;
+use coracle_kinds::validation::field::{field_cause, forbidden_cause, not_supported_cause};
 use serde_json::Value;
 
-use crate::context::{Context, Step};
-use crate::error::{field_cause, forbidden_cause, not_supported_cause};
-use crate::machine::{LogOptions, TunnelSpec};
+use crate::context::Context;
 use crate::request::options::flag;
+use crate::step::Step;
+use crate::tunnel::{LogOptions, TunnelSpec};
 use crate::verb::create::value_of;
 use crate::verb::get::existing;
 

@@ -3,56 +3,23 @@
 use std::sync::Arc;
 
 use coracle_api::apply::check_config;
+use coracle_api::json::{restore, set_kind};
 use coracle_api::patch::merge_patch;
 use coracle_api::schema::TypeId;
-use coracle_api::{Cause, Gvk, LabelSelector, Object, Status};
+use coracle_api::{Cause, Gvk, Object, Status};
+use coracle_kinds::validation::field::{field_cause, required_cause};
 use serde_json::{Value, json};
 
-use crate::context::{Context, Shape, Step};
-use crate::custom::{Custom, ScalePaths};
-use crate::error::{field_cause, required_cause};
-use crate::kinds::value::restore;
+use crate::answer::Shape;
+use crate::answer::scale::{paths_of, scale_of};
+use crate::context::Context;
+use crate::custom::Custom;
 use crate::request::options::WriteOptions;
+use crate::step::Step;
 use crate::verb::create::{metadata_of, value_of};
 use crate::verb::get::current;
 use crate::verb::{apply, patch, update as whole};
 use crate::{admission, decode, managed_fields};
-
-fn paths_of(custom: Option<&Custom>) -> Option<&ScalePaths> {
-    custom?.version().scale.as_ref()
-}
-
-/// The Scale of an object.
-pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
-    let (desired, observed, selector) = if let Some(paths) = paths_of(custom) {
-        paths.read(object)
-    } else {
-        let selector = LabelSelector::of_workload(&object["spec"]["selector"]).unwrap_or_default();
-        (&object["spec"]["replicas"], &object["status"]["replicas"], selector.to_string())
-    };
-    let mut metadata = json!({});
-    for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
-        if let Some(value) = object["metadata"].get(field) {
-            metadata[field] = value.clone();
-        }
-    }
-    let replicas = |value: &Value| value.as_i64().unwrap_or(0);
-    let mut scale = json!({
-        "kind": "Scale",
-        "apiVersion": "autoscaling/v1",
-        "metadata": metadata,
-        "spec": {},
-        "status": { "replicas": replicas(observed) },
-    });
-    // Go leaves a zero out of the spec but not out of the status.
-    if replicas(desired) != 0 {
-        scale["spec"]["replicas"] = replicas(desired).into();
-    }
-    if !selector.is_empty() {
-        scale["status"]["selector"] = selector.into();
-    }
-    scale
-}
 
 /// GET.
 pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
@@ -126,7 +93,7 @@ fn store(
     let name = context.path.name.clone();
     let mut value = value_of(context, old);
     // A patched Scale comes with the kind of its resource.
-    decode::set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
+    set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
     let before = scale_of(&value, context.custom);
     admission::mutate(context, &mut scale, Some(&before))?;
     let causes = wrong(&scale, &name);

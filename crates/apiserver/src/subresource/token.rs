@@ -8,17 +8,18 @@ use std::time::Duration;
 use coracle_api::apply::{UpdateOptions, track_update};
 use coracle_api::resources::{NODES, PODS, SECRETS};
 use coracle_api::{Cause, GroupResource, GroupVersion, Gvk, Object, ObjectKey, Status};
+use coracle_kinds::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
 use crate::answer::value_response;
 use crate::callout::{Asked, Callout, Purpose};
-use crate::context::{Context, Step};
-use crate::error::invalid_cause;
+use crate::context::Context;
 use crate::request::options::WriteOptions;
-use crate::service_account::{self, Bound, ISSUER};
+use crate::service_account::{Bound, ISSUER};
+use crate::step::Step;
 use crate::verb::create::metadata_of;
 use crate::verb::get::existing;
-use crate::{admission, decode};
+use crate::{admission, decode, service_account};
 
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";

@@ -1,15 +1,15 @@
 //! Subresources that join the client to byte streams: exec, attach, port-forward and proxy.
 
+use coracle_api::json::{items, text};
 use coracle_api::{Status, Uid};
 
-use crate::context::{Context, Step};
-use crate::kinds::value::{items, text};
-use crate::machine::{SessionStreams, TunnelSpec};
+use super::log;
+use crate::context::Context;
+use crate::step::Step;
+use crate::tunnel::{SessionStreams, TunnelSpec};
 use crate::verb::create::value_of;
 use crate::verb::get::existing;
 use crate::{admission, error};
-
-use super::log;
 
 /// `pods/portforward`.
 pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {

@@ -5,12 +5,13 @@ use coracle_api::decode::{Strictness, decode_value};
 use coracle_api::{Body, Request, Status, apply as applying, yaml};
 use serde_json::Value;
 
-use crate::context::{Context, Shape, Step};
-use crate::custom::Converter;
+use crate::answer::Shape;
+use crate::context::Context;
 use crate::decode::with_kind;
 use crate::error;
-use crate::managed_fields::Change;
+use crate::managed_fields::{Change, Converter};
 use crate::request::options::WriteOptions;
+use crate::step::Step;
 use crate::verb::create::{self, metadata_of, value_of};
 use crate::verb::patch::check_names;
 use crate::verb::update;

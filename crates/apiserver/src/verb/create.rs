@@ -2,23 +2,20 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use coracle_api::{Attributes, DEPTH_MAX, Object, ObjectKey, Reason, Revision, Status, is_deeper_than};
-use coracle_store::{Precondition, Settlement, Transaction, Write};
+use coracle_api::{Object, ObjectKey, Revision, Status};
+use coracle_kinds::validation::meta;
+use coracle_store::{Precondition, Settlement, Transaction};
 use serde_json::{Map, Value};
 
-use crate::bounds::{RESERVED_PREFIX, reads_back};
-use crate::context::{Context, Finish, Proposal, Shape, Step};
+use crate::answer::Shape;
+use crate::context::Context;
+use crate::proposal::{Finish, Proposal, put};
 use crate::request::options::WriteOptions;
-use crate::rules::Rules;
-use crate::validation::meta;
-use crate::{admission, decode, error, external_ips, limit_ranger, managed_fields, pod_security, quota, store_quota};
+use crate::step::Step;
+use crate::{admission, decode, error, managed_fields, store_quota};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;
-/// The largest stored body, in bytes of JSON. It equals the request limit, so a client can send back any object. Patches could make an
-/// object grow without end.
-const STORED_BYTES_MAX: usize = 3 << 20;
 /// How many characters are appended to it.
 const GENERATE_NAME_SUFFIX: usize = 5;
 
@@ -81,9 +78,7 @@ pub(crate) fn propose(
         return Err(error::invalid(context.resource, &name, causes));
     }
     context.warnings.extend(strategy.warnings(&value, None, ""));
-    limit_ranger::admit(context, &value, None)?;
-    pod_security::admit(context, &value, None)?;
-    external_ips::admit(context, &value, None)?;
+    admission::builtin::validate(context, &value, None)?;
     admission::validate(context, &value, None)?;
     if stated_version {
         return Err(Status::failure(500, None, "resourceVersion should not be set on objects to be created"));
@@ -94,8 +89,7 @@ pub(crate) fn propose(
     }
     let mut settlements: Vec<Settlement> = namespace_key.map(Settlement::NotTerminating).into_iter().collect();
     settlements.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
-    settlements.extend(strategy.settlements(&mut context.for_strategy(), &value, None, 0));
-    settlements.extend(quota::charges(context, &value, None)?);
+    settlements.extend(admission::builtin::settlements(context, &value, None)?);
     let preconditions = vec![Precondition::Absent(key.clone())];
     let transaction = Transaction { preconditions, settlements, ..put(strategy, &key, value)? };
     if options.dry_run {
@@ -114,7 +108,7 @@ fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
     context.resource.group_resource == coracle_api::resources::PODS
         && !context.waited
         && !context.request.user.name.starts_with("system:controller:")
-        && crate::kinds::pod::lacks_default_account(context.view, value)
+        && coracle_kinds::builtin::lacks_default_account(context.view, value)
 }
 
 /// Runs mutating admission, which sees the object before the server names and stamps it. Returns whether the name is generated.
@@ -144,40 +138,6 @@ pub(crate) fn tried(context: &Context<'_>, key: &ObjectKey, transaction: &Transa
 /// Whether an object states the `resourceVersion` that it is of; `0` stands for none.
 pub(crate) fn states_version(value: &Value) -> bool {
     value["metadata"]["resourceVersion"].as_str().is_some_and(|version| !matches!(version, "" | "0"))
-}
-
-/// The transaction that puts a value, without preconditions yet.
-///
-/// # Errors
-///
-/// 400 where the value nests deeper than readers can follow, 413 where its JSON is larger than a client could send back.
-pub(crate) fn put(strategy: &Rules, key: &ObjectKey, mut value: Value) -> Result<Transaction, Status> {
-    check_storable(&value)?;
-    let attributes = strategy.attributes(&value);
-    put_body(key, Object::body_of(&mut value), attributes)
-}
-
-/// The same for a canonical body whose new parts have passed [`check_storable`]. Every stored body passes through here.
-pub(crate) fn put_body(key: &ObjectKey, body: Bytes, attributes: Attributes) -> Result<Transaction, Status> {
-    if body.len() > STORED_BYTES_MAX {
-        let message = format!("Request entity too large: limit is {STORED_BYTES_MAX}");
-        return Err(Status::failure(413, Some(Reason::RequestEntityTooLarge), message));
-    }
-    let write = Write::Put { key: key.clone(), body, attributes };
-    Ok(Transaction { writes: vec![write], ..Transaction::default() })
-}
-
-/// 400: readers could not follow the value.
-pub(crate) fn check_storable(value: &Value) -> Result<(), Status> {
-    if reads_back(value, DEPTH_MAX) {
-        return Ok(());
-    }
-    if is_deeper_than(value, DEPTH_MAX) {
-        let message =
-            format!("the object nests more than {DEPTH_MAX} levels: its fields or its managed fields must be flatter");
-        return Err(Status::bad_request(message));
-    }
-    Err(Status::bad_request(format!("a key must not begin with {RESERVED_PREFIX:?}")))
 }
 
 /// A stored object's value with its kind, `apiVersion` and `resourceVersion`.

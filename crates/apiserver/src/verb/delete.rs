@@ -13,9 +13,12 @@ use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 
 use self::grace::Grace;
-use crate::context::{Context, Finish, Proposal, Shape, Step};
+use crate::answer::Shape;
+use crate::context::Context;
+use crate::proposal::{Finish, Proposal, put};
 use crate::request::options::DeleteOptions;
-use crate::verb::create::{metadata_of, put, value_of};
+use crate::step::Step;
+use crate::verb::create::{metadata_of, value_of};
 use crate::verb::get::current;
 use crate::{admission, decode};
 
@@ -58,7 +61,7 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     let grace = if context.is_core("namespaces") {
         grace::of_namespace(context.now, &mut value)
     } else if object.key().resource == CUSTOM_RESOURCE_DEFINITIONS && object.metadata().deletion_timestamp.is_none() {
-        crate::kinds::custom_resource_definition::begin_deletion(&mut value, context.now);
+        coracle_kinds::builtin::begin_deletion(&mut value, context.now);
         Grace::Running
     } else {
         grace::begin(context.now, &mut value, options, context.is_core("pods"))

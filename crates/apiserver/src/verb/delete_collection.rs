@@ -2,8 +2,9 @@
 
 use coracle_api::{ObjectKey, Status};
 
-use crate::context::{Context, Step};
+use crate::context::Context;
 use crate::request::options::{DeleteOptions, ListOptions};
+use crate::step::Step;
 use crate::verb::delete::{self, Plan};
 use crate::verb::list::{self, Unread};
 use crate::{admission, decode};

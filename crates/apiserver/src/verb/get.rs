@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use coracle_api::{Object, Revision, Status};
 
-use crate::context::{Context, Step};
+use crate::context::Context;
 use crate::request::options::parse_revision;
+use crate::step::Step;
 use crate::{derived, error};
 
 /// Answers with the object; a `resourceVersion` asks for a state at least that late.

@@ -9,9 +9,10 @@ use coracle_store::View;
 
 use self::token::Token;
 use crate::answer::ListMeta;
-use crate::context::{Context, Step};
+use crate::context::Context;
 use crate::error;
-use crate::request::options::{ListOptions, Match, field_of};
+use crate::request::options::{ListOptions, Match};
+use crate::step::Step;
 use crate::verb::get::at_least;
 
 /// Answers with a page of the collection.
@@ -75,7 +76,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         found = Box::new(all.into_iter());
     }
     for object in found {
-        if !matches(options, object) {
+        if !options.matches(object) {
             continue;
         }
         if objects.len() == limit {
@@ -96,11 +97,6 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         }
     }
     Ok(Page { meta, objects })
-}
-
-/// Whether the selectors take an object.
-pub(crate) fn matches(options: &ListOptions, object: &Object) -> bool {
-    options.labels.matches(&object.metadata().labels) && options.fields.matches(|field| field_of(object, field))
 }
 
 /// The earlier state that is asked for; `None` for the current one.

@@ -5,15 +5,16 @@ mod pod_status;
 use std::borrow::Cow;
 
 use coracle_api::decode::{DecodeError, decode_value};
-use coracle_api::patch as patches;
 use coracle_api::schema::TypeId;
-use coracle_api::{Body, Reason, Request, Status, StatusDetails};
+use coracle_api::{Body, Reason, Request, Status, StatusDetails, patch as patches};
+use coracle_kinds::validation::field::field_cause;
 use serde_json::Value;
 
-use crate::context::{Context, Shape, Step};
-use crate::error::field_cause;
+use crate::answer::Shape;
+use crate::context::Context;
 use crate::request::negotiate::media_type;
 use crate::request::options::{FieldValidation, WriteOptions};
+use crate::step::Step;
 use crate::verb::create::{check_name, value_of};
 use crate::verb::get::current;
 use crate::verb::update;

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use coracle_api::{Object, Status, apply};
+use coracle_kinds::validation::field::invalid_cause;
+use coracle_kinds::validation::meta;
 use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 
-use crate::context::{Context, Finish, Proposal, Shape, Step};
+use crate::answer::Shape;
+use crate::context::Context;
 use crate::custom::Custom;
-use crate::error::{self, invalid_cause};
+use crate::proposal::{Finish, Proposal, put};
 use crate::request::options::WriteOptions;
-use crate::validation::meta;
-use crate::verb::create::{self, check_name, check_namespace, metadata_of, put, value_of};
-use crate::{admission, decode, external_ips, limit_ranger, managed_fields, pod_security, quota};
+use crate::step::Step;
+use crate::verb::create::{self, check_name, check_namespace, metadata_of, value_of};
+use crate::{admission, decode, error, managed_fields};
 
 /// The fields that a client cannot change. The server copies them from the stored object.
 const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
@@ -85,7 +88,7 @@ pub(crate) fn propose_from(
         // An object that was stored under other rules can still be changed, and deleted. A custom resource ratchets by its schema.
         let stored = strategy.validate(&before, Some(&before), subresource);
         // A full list may hide a new cause behind the old ones.
-        if causes.len() < crate::validation::field::KEPT_MAX {
+        if causes.len() < coracle_kinds::validation::field::KEPT_MAX {
             causes.retain(|cause| !stored.contains(cause));
         }
     }
@@ -93,10 +96,7 @@ pub(crate) fn propose_from(
         return Err(error::invalid(context.resource, &context.path.name, causes));
     }
     context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
-    limit_ranger::admit(context, &value, Some(&before))?;
-    crate::kinds::pod::resize::admit(context, &value, &before)?;
-    pod_security::admit(context, &value, Some(&before))?;
-    external_ips::admit(context, &value, Some(&before))?;
+    admission::builtin::validate(context, &value, Some(&before))?;
     if shape == Shape::Object {
         admission::validate(context, &value, Some(&before))?;
     }
@@ -114,8 +114,7 @@ pub(crate) fn propose_from(
         let finish = Finish::Removed(Box::new(value));
         return Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })));
     }
-    let mut settlements = strategy.settlements(&mut context.for_strategy(), &value, Some(&before), 0);
-    settlements.extend(quota::charges(context, &value, Some(&before))?);
+    let settlements = admission::builtin::settlements(context, &value, Some(&before))?;
     let mut transaction = Transaction { settlements, ..put(strategy, &key, value)? };
     if options.dry_run {
         let mut value = create::tried(context, &key, &transaction)?;
@@ -206,6 +205,6 @@ fn unchanged(transaction: &Transaction, old: &Arc<Object>) -> bool {
 fn shown(context: &Context<'_>, value: &Value, shape: Shape) -> coracle_api::Response {
     match shape {
         Shape::Object => context.presenter().unstored(200, value),
-        Shape::Scale => context.presenter().value(200, &crate::subresource::scale::scale_of(value, context.custom)),
+        Shape::Scale => context.presenter().value(200, &crate::answer::scale::scale_of(value, context.custom)),
     }
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use coracle_api::{Revision, Status};
 
-use crate::context::{Context, Step};
+use crate::context::Context;
 use crate::request::negotiate::{Media, not_acceptable};
 use crate::request::options::ListOptions;
+use crate::step::Step;
 use crate::verb::get::at_least;
 use crate::watcher::{Begin, Watcher};
 

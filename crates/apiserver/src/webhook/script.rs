@@ -34,7 +34,7 @@ impl WebhookScript {
     pub fn respond(answer: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
         Self::http(move |review| {
             let mut response = answer(&review["request"]);
-            crate::kinds::value::default(&mut response, "uid", review["request"]["uid"].clone());
+            coracle_api::json::default(&mut response, "uid", review["request"]["uid"].clone());
             let review = json!({"kind": review["kind"], "apiVersion": review["apiVersion"], "response": response});
             Ok(Response::json(200, review.to_string()))
         })

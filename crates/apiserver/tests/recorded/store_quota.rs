@@ -52,7 +52,7 @@ fn a_namespace_has_more_room_in_a_cluster_of_more_nodes() {
     let mut large = pod("");
     large["metadata"] = json!({"generateName": "p", "annotations": {"large": "x".repeat(10_000)}});
     let options = Arc::make_mut(&mut server.options);
-    (options.max_namespace_bytes, options.pod_prefix) = (10_000, 15);
+    (options.max_namespace_bytes, options.ranges.pod_prefix) = (10_000, 15);
     server.ok(Method::Post, PODS, large.clone());
     assert_eq!(server.fails(Method::Post, PODS, large.clone()).0, 403);
     for _ in 0..256 {

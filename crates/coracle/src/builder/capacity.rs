@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_apiserver::ServerOptions;
+use coracle_apiserver::{Ranges, ServerOptions};
 use coracle_node::Capacity;
 
 use crate::{ClusterBuilder, ClusterClock};
@@ -72,14 +72,14 @@ impl ClusterBuilder {
     /// The API server's default options, with the chosen pod range.
     pub(crate) fn server_defaults(&self) -> ServerOptions {
         let usual = ServerOptions::default();
-        let (pod_network, pod_prefix) = self.pod_range.unwrap_or((usual.pod_network, usual.pod_prefix));
-        ServerOptions { pod_network, pod_prefix, ..usual }
+        let (pod_network, pod_prefix) = self.pod_range.unwrap_or((usual.ranges.pod_network, usual.ranges.pod_prefix));
+        ServerOptions { ranges: Ranges { pod_network, pod_prefix, ..usual.ranges }, ..usual }
     }
 
     /// Takes the range that the cluster has kept, and refuses a request for another.
     pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
         let asked = std::mem::replace(&mut self.pod_range, kept);
-        let ServerOptions { pod_network, pod_prefix, .. } = self.server_defaults();
+        let Ranges { pod_network, pod_prefix, .. } = self.server_defaults().ranges;
         if asked.is_some_and(|asked| asked != (pod_network, pod_prefix)) {
             return Err(format!("the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"));
         }
@@ -90,14 +90,14 @@ impl ClusterBuilder {
     pub(crate) fn check_pod_range(&self) -> Result<(), String> {
         let Some((network, prefix)) = self.pod_range else { return Ok(()) };
         let (first, usual) = (u32::from(network), ServerOptions::default());
-        let common_bits = (first ^ u32::from(usual.service_network)).leading_zeros();
+        let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
         let why = if !(8..=20).contains(&prefix) {
             "needs a prefix of 8 to 20 bits"
         } else if first << prefix != 0 {
             "does not start at its first address"
         } else if matches!(network.octets()[0], 0 | 127 | 224..) {
             "has reserved addresses"
-        } else if common_bits >= u32::from(prefix.min(usual.service_prefix)) {
+        } else if common_bits >= u32::from(prefix.min(usual.ranges.service_prefix)) {
             "overlaps the range of Services"
         } else {
             return Ok(());

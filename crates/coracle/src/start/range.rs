@@ -28,11 +28,11 @@ pub(super) async fn reserve(
 /// range free when it returns.
 fn ranges(server: &ServerOptions, seed: &str, pods: u32) -> impl Iterator<Item = (Ipv4Addr, u8)> + use<> {
     // If the cluster's range is too small, the node takes all of it.
-    let prefix = prefix_for(server.pod_prefix, pods).unwrap_or(server.pod_prefix);
-    let count = 1_u32 << (prefix - server.pod_prefix);
+    let prefix = prefix_for(server.ranges.pod_prefix, pods).unwrap_or(server.ranges.pod_prefix);
+    let count = 1_u32 << (prefix - server.ranges.pod_prefix);
     let digest = Sha256::digest(seed.as_bytes());
     let first = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]) % count;
-    let network = u32::from(server.pod_network);
+    let network = u32::from(server.ranges.pod_network);
     let step = 1_u32 << (32 - prefix);
     (0..count).map(move |index| (Ipv4Addr::from(network + ((first + index) % count) * step), prefix))
 }

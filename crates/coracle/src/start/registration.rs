@@ -60,10 +60,10 @@ pub(super) async fn register(
 /// A free range whose upper half holds this many WebAssembly pods. `None`: the default range suffices, or no range is free.
 fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Addr, u8)> {
     // Most nodes need no look at the others.
-    if prefix_for(server.pod_prefix, pods) == Some(PREFIX) {
+    if prefix_for(server.ranges.pod_prefix, pods) == Some(PREFIX) {
         return None;
     }
-    free_range((server.pod_network.into(), server.pod_prefix), &taken(view), pods)
+    free_range((server.ranges.pod_network.into(), server.ranges.pod_prefix), &taken(view), pods)
 }
 
 /// The ranges of all nodes.

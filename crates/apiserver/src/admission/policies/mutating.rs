@@ -1,6 +1,7 @@
 //! MutatingAdmissionPolicies. Each mutation sees the object as the mutation before it left it, with defaults applied.
 
 use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::json::text;
 use coracle_api::resources::{MUTATING_ADMISSION_POLICIES, MUTATING_ADMISSION_POLICY_BINDINGS};
 use coracle_api::{DEPTH_MAX, Reason, Status, apply, canonical_json, is_deeper_than, patch};
 use coracle_cel::{Activation, Arena, BUDGET, Env};
@@ -9,7 +10,6 @@ use serde_json::Value;
 use super::{Binding, Expression, INVOCATION_COST, Match, Misconfigured, Pass, denial, params};
 use crate::admission::{Attributes, Operation, Reinvocation};
 use crate::context::Context;
-use crate::kinds::value::text;
 
 /// The bytes of a mutated object at most, as of a request. Each mutation could double the object otherwise.
 const OBJECT_BYTES_MAX: usize = 3 << 20;

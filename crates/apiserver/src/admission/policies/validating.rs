@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_api::json::text;
 use coracle_api::resources::{VALIDATING_ADMISSION_POLICIES, VALIDATING_ADMISSION_POLICY_BINDINGS};
 use coracle_api::{Reason, Status};
 use coracle_cel::{Activation, Admission, Arena, BUDGET, Env};
@@ -10,7 +11,6 @@ use serde_json::{Value, json};
 use super::{Binding, Expression, Match, Misconfigured, Pass, Policy, denial, params};
 use crate::admission::{ANNOTATIONS_MAX, Attributes, annotate, warn};
 use crate::context::Context;
-use crate::kinds::value::text;
 
 /// Kubernetes ignores a longer result of a `messageExpression`. The server also cuts the text of an error here.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;

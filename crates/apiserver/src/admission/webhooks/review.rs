@@ -3,16 +3,14 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use coracle_api::json::{entries, items, text};
 use coracle_api::{Reason, Status, StatusDetails};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::admission::attributes::Versioned;
-use crate::kinds::value::{entries, items, text};
 use crate::webhook::Reply;
 
-/// The versions of AdmissionReview that the server speaks.
-pub(crate) const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const V1: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";
 /// How many warnings and annotations of one response are looked at.

@@ -4,14 +4,15 @@
 
 use std::sync::Arc;
 
+use coracle_api::json::{items, text};
 use coracle_api::resources::POD_DISRUPTION_BUDGETS;
-use coracle_api::{Cause, LabelSelector, Object, Reason, Status, StatusDetails};
+use coracle_api::{LabelSelector, Object, Status};
+use coracle_kinds::builtin::rules_of;
 use coracle_store::{Precondition, Transaction, View};
 use serde_json::Value;
 
-use crate::kinds::rules_of;
-use crate::kinds::value::{items, text};
-use crate::verb::create::put;
+use crate::error::{budget_busy, budget_violation};
+use crate::proposal::put;
 
 /// The precondition and the write that must join the pod's deletion, so that no two evictions spend the same disruption.
 ///
@@ -48,34 +49,19 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
     }
     if let Some(failed) = items(&budget["status"], "conditions").iter().find(|one| one["reason"] == "SyncFailed") {
         let why = format!("does not allow evicting pods currently because it failed sync: {}", text(failed, "message"));
-        return Err(violation(&key.name, &why, 0));
+        return Err(budget_violation(&key.name, &why, 0));
     }
     if observed < stored.metadata().generation {
-        return Err(busy(&key.name));
+        return Err(budget_busy(&key.name));
     }
     if allowed <= 0 {
-        return Err(violation(&key.name, &format!("needs {desired} healthy pods and has {healthy} currently"), 0));
+        return Err(budget_violation(
+            &key.name,
+            &format!("needs {desired} healthy pods and has {healthy} currently"),
+            0,
+        ));
     }
     budget["status"]["disruptionsAllowed"] = (allowed - 1).into();
     budget["status"]["currentHealthy"] = (healthy - i64::from(is_ready)).max(0).into();
     Ok(Transaction { preconditions, ..put(rules_of(&key.resource), key, budget)? })
-}
-
-/// 429 for a budget whose status is about to change. `kubectl drain` retries after 429, but gives up after 409.
-pub(crate) fn busy(budget: &str) -> Status {
-    violation(budget, "is still being processed by the server.", 1)
-}
-
-fn violation(budget: &str, why: &str, retry_after_seconds: i32) -> Status {
-    let cause = Cause {
-        reason: "DisruptionBudget".into(),
-        message: format!("The disruption budget {budget} {why}"),
-        field: String::new(),
-    };
-    Status::failure(
-        429,
-        Some(Reason::TooManyRequests),
-        "Cannot evict pod as it would violate the pod's disruption budget.",
-    )
-    .with_details(StatusDetails { causes: vec![cause], retry_after_seconds, ..StatusDetails::default() })
 }

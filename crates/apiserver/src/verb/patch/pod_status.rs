@@ -5,16 +5,17 @@
 use coracle_api::apply::{UpdateOptions, track_status};
 use coracle_api::decode::decode_owned;
 use coracle_api::{Object, patch as patches};
+use coracle_kinds::builtin::status_check_reads_spec;
+use coracle_kinds::validation::meta::is_valid_manager;
 use coracle_store::{Precondition, Transaction};
 use serde_json::{Map, Value};
 
 use super::{Kind, body};
 use crate::admission;
-use crate::context::{Context, Finish, Proposal, Shape};
-use crate::kinds::pod::status_check_reads_spec;
+use crate::answer::Shape;
+use crate::context::Context;
+use crate::proposal::{Finish, Proposal, check_storable, put_body};
 use crate::request::options::WriteOptions;
-use crate::validation::meta::is_valid_manager;
-use crate::verb::create::{check_storable, put_body};
 
 /// The proposal that the general path would make; `None` leaves the request to that path.
 pub(super) fn propose(context: &mut Context<'_>, kind: Kind, old: &Object, options: &WriteOptions) -> Option<Proposal> {

@@ -1,0 +1,187 @@
+//! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace restrict its pods.
+//!
+//! Pods that violate the level `enforce` are refused. Violations of `audit` go into the audit log, and those of `warn` to the client,
+//! also for objects that have a pod template. A setting of the cluster is the level to enforce in a namespace without that label.
+//!
+//! Source of rules and texts: `k8s.io/pod-security-admission` 0.36.
+
+mod checks;
+mod policy;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api::{Cause, ObjectKey, Status, resources};
+use serde_json::Value;
+
+use self::checks::Pod;
+use self::policy::{Bar, Level, Policy};
+use crate::context::Context;
+use crate::error;
+
+/// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or after a second; here the request
+/// holds its thread meanwhile, for some 20 microseconds a pod.
+const PODS_MAX: usize = 1000;
+/// Subresources of pods that do not change a pod's privileges.
+const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
+
+const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+/// The policy reported for a pod in an unrestricted namespace, for any version in its labels.
+const NOTHING_ENFORCED: &str = "privileged:latest";
+const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
+const ERROR: &str = "pod-security.kubernetes.io/error";
+
+/// Judges a write of a valid object.
+///
+/// # Errors
+///
+/// 403 for a pod that violates the level that its namespace enforces, 422 for a namespace whose labels name no level or version.
+/// 403 for a namespace whose level a user lowers without a role for the whole cluster.
+pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+    let subresource = context.path.subresource.as_str();
+    if context.is_core("namespaces") {
+        return admit_namespace(context, object, old);
+    }
+    let Some(template) = context.strategy.pod_template.and_then(|at| object.pointer(at)) else { return Ok(()) };
+    let is_pod = context.is_core("pods");
+    let is_ignored = if is_pod { IGNORED.contains(&subresource) } else { !subresource.is_empty() };
+    if is_ignored {
+        return Ok(());
+    }
+    let namespace = context.view.object(&ObjectKey::new(resources::NAMESPACES, "", &context.path.namespace));
+    let Some(namespace) = namespace else { return Ok(()) };
+    let default = default_level(context, &context.path.namespace);
+    let (policy, wrong) = Policy::of(default, |label| namespace.metadata().labels.get(label).map(String::as_str));
+    if wrong.is_empty() && policy.asks_nothing(is_pod) {
+        if is_pod {
+            context.annotations.push((ENFORCED.into(), NOTHING_ENFORCED.to_owned()));
+        }
+        return Ok(());
+    }
+    if is_pod && old.is_some_and(|old| !changes_images(&object["spec"], &old["spec"])) {
+        return Ok(());
+    }
+    if !wrong.is_empty() {
+        context.annotations.push((ERROR.into(), format!("Failed to parse policy: {}", Cause::join(&wrong))));
+    }
+    let pod = Pod::of(template);
+    if is_pod {
+        context.annotations.push((ENFORCED.into(), policy.enforce.to_string()));
+    }
+    let audited = checks::violations(policy.audit, &pod);
+    if !audited.is_empty() {
+        let text = format!("would violate PodSecurity \"{}\": {}", policy.audit, checks::details(&audited));
+        context.annotations.push((VIOLATIONS.into(), text));
+    }
+    if is_pod {
+        let found = checks::violations(policy.enforce, &pod);
+        if !found.is_empty() {
+            let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, checks::details(&found));
+            let name = object["metadata"]["name"].as_str().unwrap_or_default();
+            return Err(Status::forbidden(&context.resource.group_resource, name, why));
+        }
+    }
+    let warned = checks::violations(policy.warn, &pod);
+    if !warned.is_empty() {
+        let text = format!("would violate PodSecurity \"{}\": {}", policy.warn, checks::details(&warned));
+        context.warnings.push(text);
+    }
+    Ok(())
+}
+
+/// The level to enforce in a namespace without the label. The cluster's add-ons in `kube-system` often need the node.
+fn default_level(context: &Context<'_>, namespace: &str) -> Level {
+    if namespace == "kube-system" { Level::Privileged } else { context.view.settings().pod_security }
+}
+
+/// Whether an update of a pod brings another image: of all that may change of a pod, only its images can matter.
+fn changes_images(new: &Value, old: &Value) -> bool {
+    let containers = |spec: &Value, list: &str| spec[list].as_array().cloned().unwrap_or_default();
+    ["containers", "initContainers", "ephemeralContainers"].into_iter().any(|list| {
+        let (new, old) = (containers(new, list), containers(old, list));
+        let is_known = |container: &Value| {
+            old.iter().any(|old| old["name"] == container["name"] && old["image"] == container["image"])
+        };
+        new.len() != old.len() || !new.iter().all(is_known)
+    })
+}
+
+fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    let default = default_level(context, name);
+    let of = |object: &Value| Policy::of(default, |label| object["metadata"]["labels"][label].as_str());
+    let (policy, wrong) = of(object);
+    let before = old.map(of);
+    // The subresources change labels, too.
+    if let Some((Policy { enforce, .. }, _)) = before
+        && enforce.level != Level::Privileged
+        && (policy.enforce.level < enforce.level || policy.enforce.version < enforce.version)
+        && !context.may_cluster_wide(&["update", "patch"], &context.path.subresource)
+    {
+        let (user, wanted) = (&context.request.user.name, policy.enforce);
+        let why = format!(
+            "User {user:?} cannot lower PodSecurity from \"{enforce}\" to \"{wanted}\": \
+             that needs a ClusterRoleBinding to a role that may update namespaces"
+        );
+        return Err(Status::forbidden(&context.resource.group_resource, name, why));
+    }
+    if !context.path.subresource.is_empty() {
+        return Ok(());
+    }
+    // Labels that were already invalid may stay unchanged.
+    if !wrong.is_empty() && before.as_ref().is_none_or(|(_, before)| *before != wrong) {
+        return Err(error::invalid(context.resource, name, wrong));
+    }
+    let Some((before, _)) = before else { return Ok(()) };
+    let is_stricter = policy.enforce.version != before.enforce.version || policy.enforce.level > before.enforce.level;
+    if policy.enforce != before.enforce && policy.enforce.level != Level::Privileged && is_stricter {
+        let warnings = existing_pods(context, name, policy.enforce);
+        context.warnings.extend(warnings);
+    }
+    Ok(())
+}
+
+/// The violations of a namespace's new level by its pods. One pod of each controller goes first, because its siblings are much the same.
+fn existing_pods(context: &Context<'_>, namespace: &str, bar: Bar) -> Vec<String> {
+    let (mut first, mut others, mut controllers) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for pod in context.view.list(&resources::PODS, Some(namespace)) {
+        let is_first = pod.metadata().controller().is_none_or(|owner| controllers.insert(&owner.uid));
+        let list = if is_first { &mut first } else { &mut others };
+        list.push(pod);
+    }
+    first.append(&mut others);
+    let count = first.len();
+    first.truncate(PODS_MAX);
+    let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for pod in &first {
+        let violations = checks::violations(bar, &Pod::of(&pod.value(None)));
+        if !violations.is_empty() {
+            found.entry(checks::reasons(&violations)).or_default().push(&pod.key().name);
+        }
+    }
+    let mut warnings = Vec::new();
+    if first.len() < count {
+        let checked = first.len();
+        warnings.push(format!(
+            "new PodSecurity enforce level only checked against the first {checked} of {count} existing pods"
+        ));
+    }
+    if !found.is_empty() {
+        warnings.push(format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{bar}\""
+        ));
+    }
+    let mut lines: Vec<String> = found.iter().map(|(reasons, pods)| line(reasons, pods)).collect();
+    lines.sort();
+    warnings.append(&mut lines);
+    warnings
+}
+
+/// The violations of some pods, after the first pod's name.
+fn line(reasons: &str, pods: &[&str]) -> String {
+    let name = pods.iter().min().copied().unwrap_or_default();
+    match pods.len() {
+        0 | 1 => format!("{name}: {reasons}"),
+        2 => format!("{name} (and 1 other pod): {reasons}"),
+        more => format!("{name} (and {} other pods): {reasons}", more - 1),
+    }
+}

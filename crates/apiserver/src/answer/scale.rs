@@ -1,0 +1,44 @@
+//! An object as `autoscaling/v1` Scale.
+
+use coracle_api::LabelSelector;
+use coracle_kinds::custom::ScalePaths;
+use serde_json::{Value, json};
+
+use crate::custom::Custom;
+
+/// The paths behind the Scale of a custom resource; `None` for a built-in one.
+pub(crate) fn paths_of(custom: Option<&Custom>) -> Option<&ScalePaths> {
+    custom?.version().scale.as_ref()
+}
+
+/// The Scale of an object.
+pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
+    let (desired, observed, selector) = if let Some(paths) = paths_of(custom) {
+        paths.read(object)
+    } else {
+        let selector = LabelSelector::of_workload(&object["spec"]["selector"]).unwrap_or_default();
+        (&object["spec"]["replicas"], &object["status"]["replicas"], selector.to_string())
+    };
+    let mut metadata = json!({});
+    for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
+        if let Some(value) = object["metadata"].get(field) {
+            metadata[field] = value.clone();
+        }
+    }
+    let replicas = |value: &Value| value.as_i64().unwrap_or(0);
+    let mut scale = json!({
+        "kind": "Scale",
+        "apiVersion": "autoscaling/v1",
+        "metadata": metadata,
+        "spec": {},
+        "status": { "replicas": replicas(observed) },
+    });
+    // Go leaves a zero out of the spec but not out of the status.
+    if replicas(desired) != 0 {
+        scale["spec"]["replicas"] = replicas(desired).into();
+    }
+    if !selector.is_empty() {
+        scale["status"]["selector"] = selector.into();
+    }
+    scale
+}

@@ -1,0 +1,185 @@
+//! Authorization. `system:masters` may do everything, nodes have the node authorizer, and roles decide for all other users.
+//!
+//! A decision is a function of a view, a user and the request's attributes. The controllers and the scheduler are parts of this
+//! program and in `system:masters`; their writes carry their own names.
+
+mod impersonate;
+mod index;
+pub mod node;
+mod rule;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use coracle_api::{GroupResource, Status, StatusDetails, UserInfo};
+use coracle_store::View;
+
+pub use self::impersonate::effective_user;
+pub(crate) use self::index::role_key;
+use self::index::{Index, IndexCache};
+pub use self::node::node_rules;
+pub use self::rule::{PolicyRule, uncovered};
+pub(crate) use self::rule::{compact, quoted};
+
+/// Paths that every client may read without a role. A supervisor probes them before the roles exist.
+const HEALTH: [&str; 3] = ["/healthz", "/livez", "/readyz"];
+
+/// A question to the authorizer.
+#[derive(Clone, Copy, Debug)]
+pub enum Attributes<'a> {
+    /// A verb on a resource.
+    Resource(ResourceAttributes<'a>),
+    /// A method on a path without a resource.
+    Path {
+        /// The method, in lower case.
+        verb: &'a str,
+        /// The path.
+        path: &'a str,
+    },
+}
+
+/// A verb on a resource; an absent attribute is empty.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ResourceAttributes<'a> {
+    /// The verb.
+    pub verb: &'a str,
+    /// The group.
+    pub group: &'a str,
+    /// The plural.
+    pub resource: &'a str,
+    /// The subresource.
+    pub subresource: &'a str,
+    /// The namespace.
+    pub namespace: &'a str,
+    /// The object's name.
+    pub name: &'a str,
+    /// The `spec.nodeName` that a field selector asks for.
+    pub node_name: &'a str,
+}
+
+impl ResourceAttributes<'_> {
+    fn group_resource(&self) -> GroupResource {
+        GroupResource { group: self.group.to_owned().into(), resource: self.resource.to_owned().into() }
+    }
+}
+
+/// A decision, and why.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    /// Whether it may be done.
+    pub allowed: bool,
+    /// The grant that allows the request, or an evaluation error; often empty.
+    pub reason: String,
+}
+
+/// Decides, and remembers the roles of the newest view between requests.
+#[derive(Debug, Default)]
+pub struct Authorizer(IndexCache);
+
+impl Authorizer {
+    /// The permissions in this view.
+    pub fn access<'a>(&'a self, view: &'a View) -> Access<'a> {
+        Access { authorizer: self, view }
+    }
+}
+
+/// The permissions in one view.
+#[derive(Clone, Copy, Debug)]
+pub struct Access<'a> {
+    authorizer: &'a Authorizer,
+    view: &'a View,
+}
+
+impl Access<'_> {
+    /// Whether a user may do that, and why.
+    pub fn decide(self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
+        let health = matches!(attributes, Attributes::Path { verb: "get" | "head", path } if HEALTH.contains(path));
+        if health || user.is_master() {
+            return Decision { allowed: true, reason: String::new() };
+        }
+        let mut reasons = Vec::new();
+        if let Some(node) = node::name_of(user) {
+            match node::decide(self.view, node, attributes) {
+                Ok(()) => return Decision { allowed: true, reason: String::new() },
+                Err(why) => reasons.extend(Some(why).filter(|why| !why.is_empty())),
+            }
+        }
+        let namespace = match attributes {
+            Attributes::Resource(asked) => asked.namespace,
+            Attributes::Path { .. } => "",
+        };
+        let mut errors = Vec::new();
+        let index = self.index();
+        for grant in index.grants(user, namespace) {
+            match &grant.rules {
+                Ok(rules) if rules.iter().any(|rule| rule.allows(attributes)) => {
+                    return Decision { allowed: true, reason: format!("RBAC: allowed by {}", grant.through) };
+                }
+                Ok(_) => {}
+                Err(error) => errors.push(error.clone()),
+            }
+        }
+        errors.dedup();
+        match errors.as_slice() {
+            [] => {}
+            [one] => reasons.push(format!("RBAC: {one}")),
+            more => reasons.push(format!("RBAC: [{}]", more.join(", "))),
+        }
+        Decision { allowed: false, reason: reasons.join("\n") }
+    }
+
+    /// A 403 that names the forbidden action.
+    pub fn check(self, user: &UserInfo, attributes: &Attributes<'_>) -> Result<(), Status> {
+        let decision = self.decide(user, attributes);
+        if !decision.allowed {
+            return Err(forbidden(user, attributes, &decision.reason));
+        }
+        match (node::name_of(user), attributes) {
+            (Some(node), Attributes::Resource(asked)) => node::restrict(self.view, node, asked),
+            _ => Ok(()),
+        }
+    }
+
+    /// The rules that a user has in a namespace (or for the cluster, where it is empty), and which could not be found.
+    pub fn rules_for(self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
+        let (mut rules, mut errors) = (Vec::new(), Vec::new());
+        for grant in self.index().grants(user, namespace) {
+            match &grant.rules {
+                Ok(granted) => rules.extend(granted.iter().cloned()),
+                Err(error) => errors.push(error.clone()),
+            }
+        }
+        if user.is_master() && !uncovered(&rules, &PolicyRule::everything()).is_empty() {
+            rules.extend(PolicyRule::everything());
+        }
+        (rules, errors)
+    }
+
+    fn index(self) -> Arc<Index> {
+        self.authorizer.0.of(self.view)
+    }
+}
+
+/// Kubernetes' message for a forbidden action.
+fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Status {
+    let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    match attributes {
+        Attributes::Path { verb, path } => {
+            let message = format!("forbidden: User {:?} cannot {verb} path {path:?}{because}", user.name);
+            Status::failure(403, Some(coracle_api::Reason::Forbidden), message).with_details(StatusDetails::default())
+        }
+        Attributes::Resource(asked) => {
+            let ResourceAttributes { verb, group, resource, subresource, namespace, name, .. } = *asked;
+            let full = if subresource.is_empty() { resource.to_owned() } else { format!("{resource}/{subresource}") };
+            let place = if namespace.is_empty() {
+                "at the cluster scope".into()
+            } else {
+                format!("in the namespace {namespace:?}")
+            };
+            let user = &user.name;
+            let why = format!("User {user:?} cannot {verb} resource {full:?} in API group {group:?} {place}{because}");
+            Status::forbidden(&asked.group_resource(), name, why)
+        }
+    }
+}

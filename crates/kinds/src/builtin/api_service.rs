@@ -1,0 +1,120 @@
+//! APIServices.
+
+use coracle_api::Status;
+use coracle_api::aggregation::{available, local_status};
+use coracle_api::json::{restore, set, text};
+use coracle_base::Now;
+use serde_json::{Value, json};
+
+use crate::rules::Check::{Code, Maximum, Minimum, Required};
+use crate::rules::{Cell, Rules, default, field, one_of};
+use crate::strategy::{Strategy, StrategyContext};
+use crate::table::{AGE, NAME, column};
+use crate::validation::field::{Causes, FieldPath};
+use crate::validation::meta::Finalizers;
+use crate::validation::name::{NameRule, dns_1035_label, dns_subdomain};
+
+const GROUP_PRIORITY: &str = "must be positive and less than 20000";
+const VERSION_PRIORITY: &str = "must be positive and less than 1000";
+const PORT: &str = "port is not valid: must be between 1 and 65535, inclusive";
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        name_rule: NameRule::PathSegment,
+        finalizers: Finalizers::Any,
+        unconditional_update: false,
+        initial_status: Some(json!({})),
+        defaults: vec![
+            default("spec", json!({})),
+            default("spec.groupPriorityMinimum", 0),
+            default("spec.versionPriority", 0),
+            default("spec.service.port", 443),
+        ],
+        fields: vec![
+            field("", [Code(check_names)]),
+            field("spec.groupPriorityMinimum", [Minimum(1, GROUP_PRIORITY), Maximum(20_000, GROUP_PRIORITY)]),
+            field("spec.versionPriority", [Minimum(1, VERSION_PRIORITY), Maximum(1000, VERSION_PRIORITY)]),
+            field("spec.service.namespace", [Required]),
+            field("spec.service.name", [Required]),
+            field("spec.service.port", [Minimum(1, PORT), Maximum(65_535, PORT)]),
+            field("spec", [Code(check_trust)]),
+        ],
+        status_fields: vec![field("status.conditions[].status", [one_of(&["True", "False", "Unknown"])])],
+        columns: vec![
+            NAME,
+            column("Service", "string", "The reference to the service that hosts this API endpoint.")
+                .showing(Cell::Computed(service)),
+            column("Available", "string", "Whether this service is available.").showing(Cell::Computed(availability)),
+            AGE,
+        ],
+        ..Rules::with(ApiServiceStrategy)
+    }
+}
+
+#[derive(Debug)]
+struct ApiServiceStrategy;
+
+impl Strategy for ApiServiceStrategy {
+    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        if object["spec"]["service"].is_null() {
+            set(object, "status", local_status(context.now.wall));
+        }
+        Ok(())
+    }
+
+    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        if context.subresource == "status" {
+            for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
+                restore(&mut object["metadata"], &old["metadata"], field);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_names(object: &Value, root: &FieldPath, causes: &mut Causes) {
+    let (group, version) = (text(&object["spec"], "group"), text(&object["spec"], "version"));
+    let (name, expected) = (text(&object["metadata"], "name"), format!("{version}.{group}"));
+    if !name.is_empty() && name != expected {
+        let why = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
+        causes.invalid(&root.children(&["metadata", "name"]), name, why);
+    }
+    let spec = root.child("spec");
+    if !group.is_empty() {
+        causes.invalid_each(&spec.child("group"), group, dns_subdomain(group));
+    } else if version != "v1" {
+        causes.required(&spec.child("group"), "only v1 may have an empty group and it better be legacy kube");
+    }
+    causes.invalid_each(&spec.child("version"), version, dns_1035_label(version));
+}
+
+fn check_trust(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    let (is_local, bundle) = (spec["service"].is_null(), text(spec, "caBundle"));
+    if is_local && !bundle.is_empty() {
+        let size = format!("{} bytes", bundle.trim_end_matches('=').len() * 3 / 4);
+        causes.invalid(&path.child("caBundle"), size, "local APIServices may not have a caBundle");
+    }
+    if spec["insecureSkipTLSVerify"] == true && (is_local || !bundle.is_empty()) {
+        let why = if is_local {
+            "local APIServices may not have insecureSkipTLSVerify"
+        } else {
+            "may not be true if caBundle is present"
+        };
+        causes.invalid(&path.child("insecureSkipTLSVerify"), true, why);
+    }
+}
+
+fn service(object: &Value, _: Now) -> Value {
+    match &object["spec"]["service"] {
+        Value::Null => "Local".into(),
+        service => format!("{}/{}", text(service, "namespace"), text(service, "name")).into(),
+    }
+}
+
+fn availability(object: &Value, _: Now) -> Value {
+    match (text(available(object), "status"), text(available(object), "reason")) {
+        ("", _) => "Unknown".into(),
+        (status @ "True", _) | (status, "") => status.into(),
+        (status, reason) => format!("{status} ({reason})").into(),
+    }
+}

@@ -1,0 +1,131 @@
+//! Whether a schema is structural: every value has one type, and `allOf`, `anyOf`, `oneOf` and `not` only restrict values.
+//!
+//! Source: "Specifying a structural schema" in Kubernetes' documentation.
+
+use coracle_api::json::{entries, text};
+use coracle_cel::Pattern;
+use serde_json::{Value, json};
+
+use super::schema::{EMBEDDED, INT_OR_STRING, PRESERVE, Report, each_branch, each_child};
+use crate::custom::node::Place;
+
+/// The keywords that a branch may not have, each with the word for its absence.
+const NOT_IN_BRANCHES: [(&str, &str); 13] = [
+    ("additionalProperties", "undefined"),
+    ("default", "undefined"),
+    ("description", "empty"),
+    ("nullable", "false"),
+    ("title", "empty"),
+    ("type", "empty"),
+    (EMBEDDED, "false"),
+    (INT_OR_STRING, "false"),
+    ("x-kubernetes-list-map-keys", "empty"),
+    ("x-kubernetes-list-type", "undefined"),
+    ("x-kubernetes-map-type", "undefined"),
+    (PRESERVE, "false"),
+    ("x-kubernetes-validations", "empty"),
+];
+
+pub(super) fn check(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+    let (kind, is_root) = (text(schema, "type"), matches!(at, Place::Root));
+    let [embedded, int_or_string, preserves] = [EMBEDDED, INT_OR_STRING, PRESERVE].map(|name| schema[name] == true);
+    if schema.get("additionalProperties").is_some() {
+        if is_root {
+            report.forbidden(at, "additionalProperties", "must not be used at the root");
+        } else if embedded {
+            report.forbidden(at, "additionalProperties", "must not be used if x-kubernetes-embedded-resource is set");
+        }
+    }
+    if kind == "array" && schema.get("items").is_none() {
+        report.wrong(schema, at, "items", "must be specified");
+    }
+    check_restrictions(schema, at, report);
+    each_child(schema, at, &mut |child, at| check(child, at, report));
+    if is_root || embedded {
+        check_resource(schema, at, report);
+    }
+    if embedded && !preserves && schema.get("properties").is_none() {
+        report.wrong(schema, at, "properties", &format!("must not be empty if {EMBEDDED} is true without {PRESERVE}"));
+    }
+    let wrong_type = match (kind, at) {
+        ("object", _) => None,
+        _ if embedded => Some("must be object if x-kubernetes-embedded-resource is true"),
+        ("", _) if int_or_string || preserves => None,
+        ("", Place::Root) => Some("must not be empty at the root"),
+        ("", Place::Field(_, "items")) => Some("must not be empty for specified array items"),
+        ("", _) => Some("must not be empty for specified object fields"),
+        _ => is_root.then_some("must be object at the root"),
+    };
+    if let Some(why) = wrong_type {
+        report.wrong(schema, at, "type", why);
+    }
+    for name in [EMBEDDED, PRESERVE].into_iter().filter(|name| int_or_string && schema[name] == true) {
+        report.wrong(schema, at, name, "must be false if x-kubernetes-int-or-string is true");
+    }
+    // Kubernetes checks this only for the branches of the root, and published definitions rely on that.
+    if is_root {
+        each_branch(schema, at, &mut |branch, place| check_declared(branch, place, schema, at, report));
+    }
+}
+
+/// The server defines `apiVersion`, `kind` and `metadata` of a resource.
+fn check_resource(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+    let properties = Place::Field(at, "properties");
+    for (name, wanted) in [("apiVersion", "string"), ("kind", "string"), ("metadata", "object")] {
+        if let Some(property) = schema["properties"].get(name).filter(|property| property["type"] != wanted) {
+            report.wrong(property, &Place::Key(&properties, name), "type", &format!("must be {wanted}"));
+        }
+    }
+    let metadata = &schema["properties"]["metadata"];
+    let mut keywords = entries(&schema["properties"], "metadata").map(|(keyword, _)| keyword.as_str());
+    let says_more = keywords
+        .any(|keyword| !matches!(keyword, "type" | "properties" | "default" | "example" | "externalDocs"))
+        || entries(metadata, "properties").any(|(name, _)| name != "name" && name != "generateName");
+    if says_more && matches!(at, Place::Root) {
+        let why = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+        report.forbidden(at, "properties[metadata]", why);
+    }
+}
+
+fn check_restrictions(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+    // This one form of `anyOf` may name types.
+    let is_int_or_string =
+        schema.get("anyOf").is_some_and(|branches| *branches == json!([{"type": "integer"}, {"type": "string"}]));
+    each_branch(schema, at, &mut |branch, at| {
+        if !(is_int_or_string && matches!(at, Place::Index(Place::Field(_, "anyOf"), _))) {
+            check_branch(branch, at, report);
+        }
+    });
+    if let Some(Err(why)) = schema["pattern"].as_str().map(Pattern::new) {
+        report.wrong(schema, at, "pattern", &format!("must be a valid regular expression, but isn't: {why}"));
+    }
+}
+
+fn check_branch(branch: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+    for (keyword, absent) in NOT_IN_BRANCHES.into_iter().filter(|(keyword, _)| branch.get(keyword).is_some()) {
+        report.forbidden(at, keyword, &format!("must be {absent} to be structural"));
+    }
+    if branch["properties"].get("metadata").is_some() {
+        report.forbidden(at, "properties[metadata]", "must not be specified in a nested context");
+    }
+    check_restrictions(branch, at, report);
+    each_child(branch, at, &mut |child, at| check_branch(child, at, report));
+}
+
+/// Each field that a branch restricts must be declared outside the branches.
+fn check_declared(branch: &Value, place: &Place<'_>, schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+    if schema.is_null() {
+        return report.add(at, &|causes, path, root| {
+            causes.required(path, &format!("because it is defined in {}", place.below(root)));
+        });
+    }
+    each_branch(branch, place, &mut |inner, place| check_declared(inner, place, schema, at, report));
+    let properties = Place::Field(at, "properties");
+    each_child(branch, place, &mut |child, place| match place {
+        Place::Key(_, name) => {
+            check_declared(child, place, &schema["properties"][name], &Place::Key(&properties, name), report);
+        }
+        Place::Field(_, keyword) => check_declared(child, place, &schema[keyword], &Place::Field(at, keyword), report),
+        _ => {}
+    });
+}

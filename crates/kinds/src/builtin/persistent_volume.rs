@@ -1,0 +1,220 @@
+//! PersistentVolumes.
+
+use coracle_api::json::{entries, items, restore, set, text};
+use coracle_api::storage::{VOLUME_PROTECTION, attribute};
+use coracle_api::{Attributes, Quantity, Status, storage};
+use coracle_base::Now;
+use serde_json::{Value, json};
+
+use super::storage_class::protect;
+use crate::pod_defaults::round_list;
+use crate::rules::Check::{Change, Code, Fields, Format, OnUpdate, Required, RequiredBecause};
+use crate::rules::{Cell, Column, Rules, default, default_zero, field, one_of};
+use crate::strategy::{Strategy, StrategyContext};
+use crate::table::{AGE, NAME, text_column};
+use crate::validation::claim::check_access_modes;
+use crate::validation::field::{Causes, FieldPath, same};
+use crate::validation::go_value::shown;
+use crate::validation::name::{dns_subdomain, driver_name};
+use crate::validation::placement::check_node_selector;
+use crate::validation::resources::quantity_text;
+use crate::validation::volume::{check_no_backsteps, check_source};
+
+/// The sources of a volume, in the order in which Kubernetes looks for them.
+const SOURCES: [&str; 22] = [
+    "hostPath",
+    "gcePersistentDisk",
+    "awsElasticBlockStore",
+    "glusterfs",
+    "flocker",
+    "nfs",
+    "rbd",
+    "quobyte",
+    "cephfs",
+    "iscsi",
+    "cinder",
+    "fc",
+    "flexVolume",
+    "azureFile",
+    "vsphereVolume",
+    "photonPersistentDisk",
+    "portworxVolume",
+    "azureDisk",
+    "scaleIO",
+    "local",
+    "storageos",
+    "csi",
+];
+
+pub(super) const STATUS: Column = text_column("Status", "The phase.", Cell::Computed(phase));
+pub(super) const CLASS: Column = text_column(
+    "StorageClass",
+    "The StorageClass.",
+    Cell::Computed(|object, _| storage::class_name(object).unwrap_or_default().into()),
+);
+pub(super) const ATTRIBUTES_CLASS: Column = text_column(
+    "VolumeAttributesClass",
+    "The VolumeAttributesClass.",
+    Cell::FieldOr("spec.volumeAttributesClassName", "<unset>"),
+);
+pub(super) const MODE: Column =
+    text_column("VolumeMode", "File system or block device.", Cell::FieldOr("spec.volumeMode", "<unset>")).wide();
+
+pub(super) fn rules() -> Rules {
+    let spec = vec![
+        field("accessModes", [Required, Code(check_access_modes)]),
+        field("", [Code(check_capacity)]),
+        field("persistentVolumeReclaimPolicy", [one_of(&["Delete", "Recycle", "Retain"])]),
+        field(
+            "nodeAffinity.required",
+            [RequiredBecause("must specify required node constraints"), Code(check_node_selector)],
+        ),
+        field("", [Code(check_sources)]),
+        field("local.path", [Required]),
+        field("csi.volumeHandle", [Required]),
+        field("storageClassName", [Format(dns_subdomain)]),
+        field("volumeMode", [one_of(&["Block", "Filesystem"])]),
+        field("volumeAttributesClassName", [Format(dns_subdomain)]),
+    ];
+    Rules {
+        returns_deleted: true,
+        initial_status: Some(json!({"phase": "Pending"})),
+        defaults: vec![
+            default_zero("spec.persistentVolumeReclaimPolicy", "Retain"),
+            default("spec.volumeMode", "Filesystem"),
+            default("spec.hostPath.type", ""),
+            default_zero("status.phase", "Pending"),
+        ],
+        // Kubernetes reports each cause of an update twice.
+        fields: vec![field("spec", [Fields(spec.clone()), OnUpdate(spec), Change(check_change)])],
+        columns: vec![
+            NAME,
+            text_column("Capacity", "The size.", Cell::Field("spec.capacity.storage")),
+            text_column(
+                "Access Modes",
+                "The ways to mount it.",
+                Cell::Computed(|volume, _| short_modes(&volume["spec"])),
+            ),
+            text_column(
+                "Reclaim Policy",
+                "Its fate after its claim.",
+                Cell::Field("spec.persistentVolumeReclaimPolicy"),
+            ),
+            STATUS,
+            text_column("Claim", "The bound claim.", Cell::Computed(|volume, _| claim(volume).into())),
+            CLASS,
+            ATTRIBUTES_CLASS,
+            text_column("Reason", "The reason of a failure.", Cell::Field("status.reason")),
+            AGE,
+            MODE,
+        ],
+        ..Rules::with(VolumeStrategy)
+    }
+}
+
+#[derive(Debug)]
+struct VolumeStrategy;
+
+impl Strategy for VolumeStrategy {
+    fn default(&self, object: &mut Value) {
+        if let Some(capacity) = object.pointer_mut("/spec/capacity") {
+            round_list(capacity);
+        }
+    }
+
+    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        protect(object, VOLUME_PROTECTION);
+        set(&mut object["status"], "lastPhaseTransitionTime", context.now.wall.rfc3339());
+        Ok(())
+    }
+
+    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        const TIME: &str = "lastPhaseTransitionTime";
+        let (status, old) = (&mut object["status"], &old["status"]);
+        if status[TIME].is_null() {
+            restore(status, old, TIME);
+        }
+        if status["phase"] != old["phase"] && status[TIME] == old[TIME] {
+            set(status, TIME, context.now.wall.rfc3339());
+        }
+        Ok(())
+    }
+
+    fn warnings(&self, object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
+        let warning = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. \
+                       Instead, the recommended approach is to use dynamic provisioning.";
+        let recycles = subresource.is_empty() && object["spec"]["persistentVolumeReclaimPolicy"] == "Recycle";
+        Vec::from_iter(recycles.then(|| warning.to_owned()))
+    }
+
+    fn attributes(&self, object: &Value) -> Attributes {
+        let node = storage::local_node(object).unwrap_or_default();
+        Attributes::from([(attribute::CLAIM.into(), claim(object)), (attribute::NODE.into(), node.into())])
+    }
+}
+
+fn claim(volume: &Value) -> String {
+    let reference = volume["spec"].get("claimRef");
+    reference.map(|claim| format!("{}/{}", text(claim, "namespace"), text(claim, "name"))).unwrap_or_default()
+}
+
+fn phase(object: &Value, _now: Now) -> Value {
+    let is_going = object["metadata"]["deletionTimestamp"].is_string();
+    Value::from(if is_going { "Terminating" } else { text(&object["status"], "phase") })
+}
+
+pub(super) fn short_modes(parent: &Value) -> Value {
+    let all =
+        [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
+    let stated = all.into_iter().filter(|(mode, _)| items(parent, "accessModes").iter().any(|one| one == mode));
+    stated.map(|(_, short)| short).collect::<Vec<_>>().join(",").into()
+}
+
+fn check_capacity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    let (path, count) = (path.child("capacity"), entries(spec, "capacity").count());
+    if count == 0 {
+        causes.required(&path, "");
+    }
+    if count > 1 || spec["capacity"]["storage"].is_null() {
+        causes.not_supported(&path, spec["capacity"].clone(), &["storage"]);
+    }
+    for (name, amount) in entries(spec, "capacity").filter(|(_, amount)| Quantity::of(amount) <= Some(Quantity::ZERO)) {
+        causes.invalid(&path.key(name), quantity_text(amount), "must be greater than zero");
+    }
+}
+
+fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    check_source(spec, &SOURCES, path, causes);
+    let driver = text(&spec["csi"], "driver");
+    if !driver.is_empty() {
+        causes.invalid_each(&path.child("csi.driver"), driver, driver_name(driver));
+    }
+    check_no_backsteps(text(&spec["local"], "path"), &path.child("local.path"), causes);
+    if spec["local"].is_object() && spec["nodeAffinity"].is_null() {
+        causes.required(&path.child("nodeAffinity"), "Local volume requires node affinity");
+    }
+    if spec["hostPath"]["path"] == "/" && spec["persistentVolumeReclaimPolicy"] == "Recycle" {
+        causes.forbidden(
+            &path.child("persistentVolumeReclaimPolicy"),
+            "may not be 'recycle' for a hostPath mount of '/'",
+        );
+    }
+}
+
+fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    if SOURCES.iter().any(|source| !same(&spec[source], &old[source])) {
+        causes.forbidden(
+            &path.child("persistentvolumesource"),
+            "spec.persistentvolumesource is immutable after creation",
+        );
+    }
+    causes.immutable(&FieldPath::new("volumeMode"), &spec["volumeMode"], &old["volumeMode"]);
+    if !old["nodeAffinity"].is_null() && spec["nodeAffinity"] != old["nodeAffinity"] {
+        let why = "field is immutable, except for updating from beta label to GA";
+        causes.invalid(
+            &FieldPath::new("nodeAffinity"),
+            shown("core.v1.VolumeNodeAffinity", &spec["nodeAffinity"]),
+            why,
+        );
+    }
+}

@@ -1,0 +1,142 @@
+//! PersistentVolumeClaims, with the admission that gives them the default class and guards their expansion.
+
+use coracle_api::json::{restore, set, text};
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
+use coracle_api::storage::{CLAIM_PROTECTION, attribute, requested};
+use coracle_api::{Attributes, Quantity, Status, storage};
+use coracle_base::Now;
+use serde_json::{Value, json};
+
+use super::persistent_volume::{ATTRIBUTES_CLASS, CLASS, MODE, STATUS, short_modes};
+use super::storage_class::protect;
+use crate::rules::Check::{Change, Code};
+use crate::rules::{Cell, Rules, default, default_zero, field};
+use crate::strategy::{Strategy, StrategyContext};
+use crate::table::{AGE, NAME, or, text_column};
+use crate::validation::claim;
+use crate::validation::field::{Causes, FieldPath, same};
+use crate::validation::resources::check_amounts;
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        returns_deleted: true,
+        initial_status: Some(json!({"phase": "Pending"})),
+        defaults: vec![default("spec.volumeMode", "Filesystem"), default_zero("status.phase", "Pending")],
+        fields: vec![field("spec", [Code(claim::check)]), field("", [Change(check_change)])],
+        status_fields: vec![
+            field("status.capacity", [Code(check_amounts)]),
+            field("status.allocatedResources", [Code(check_amounts)]),
+        ],
+        columns: vec![
+            NAME,
+            STATUS,
+            text_column("Volume", "The bound volume.", Cell::Field("spec.volumeName")),
+            text_column("Capacity", "The size of the volume.", Cell::Computed(capacity)),
+            text_column(
+                "Access Modes",
+                "The ways to mount it.",
+                Cell::Computed(|claim, _| short_modes(&claim["status"])),
+            ),
+            CLASS,
+            ATTRIBUTES_CLASS,
+            AGE,
+            MODE,
+        ],
+        ..Rules::with(ClaimStrategy)
+    }
+}
+
+#[derive(Debug)]
+struct ClaimStrategy;
+
+impl Strategy for ClaimStrategy {
+    fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        protect(object, CLAIM_PROTECTION);
+        if storage::class_name(object).is_none() {
+            set(
+                &mut object["spec"],
+                "storageClassName",
+                storage::default_class(context.view.list(&STORAGE_CLASSES, None)),
+            );
+        }
+        Ok(())
+    }
+
+    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        align_sources(&mut object["spec"]);
+        Ok(())
+    }
+
+    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        align_sources(&mut object["spec"]);
+        if old["status"]["phase"] != "Bound" || requested(object) <= requested(old) {
+            return Ok(());
+        }
+        if context
+            .view
+            .typed::<Value>(&storage::class_of(old))
+            .is_some_and(|class| class["allowVolumeExpansion"] == true)
+        {
+            return Ok(());
+        }
+        let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
+        Err(Status::forbidden(&PERSISTENT_VOLUME_CLAIMS, text(&old["metadata"], "name"), why))
+    }
+
+    fn attributes(&self, object: &Value) -> Attributes {
+        Attributes::from([(attribute::VOLUME.into(), text(&object["spec"], "volumeName").into())])
+    }
+}
+
+/// Drops the sources that Kubernetes drops, and mirrors `dataSource` and `dataSourceRef`.
+fn align_sources(spec: &mut Value) {
+    if !text(&spec["dataSourceRef"], "namespace").is_empty() {
+        set(spec, "dataSourceRef", Value::Null);
+    }
+    let (source, reference) = (spec["dataSource"].clone(), spec["dataSourceRef"].clone());
+    match (text(&source, "apiGroup"), text(&source, "kind")) {
+        _ if source.is_null() => set(spec, "dataSource", reference),
+        _ if !reference.is_null() => {}
+        ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot") => {
+            set(spec, "dataSourceRef", source);
+        }
+        _ => set(spec, "dataSource", Value::Null),
+    }
+}
+
+fn capacity(claim: &Value, _now: Now) -> Value {
+    storage::volume_of(claim).map_or("", |_| or(text(&claim["status"]["capacity"], "storage"), "0")).into()
+}
+
+fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Causes) {
+    let (mut spec, before) = (claim["spec"].clone(), &old["spec"]);
+    for settable in ["volumeName", "storageClassName"].into_iter().filter(|name| before[name].is_null()) {
+        restore(&mut spec, before, settable);
+    }
+    let is_bound = old["status"]["phase"] == "Bound";
+    if is_bound {
+        restore(&mut spec, before, "volumeAttributesClassName");
+    }
+    if is_bound || requested(claim) == requested(old) {
+        restore(&mut spec["resources"]["requests"], &before["resources"]["requests"], "storage");
+    }
+    let mut names = [&spec, before].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+    if let Some(name) = names.find(|name| !same(&spec[name], &before[name])) {
+        let why =
+            "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+        causes
+            .forbidden(&FieldPath::new("spec"), &format!("{why}\n@@ {name} @@\n-{}\n+{}\n", before[name], spec[name]));
+    } else if storage::class_name(old).is_some_and(|class| storage::class_name(claim) != Some(class)) {
+        let path = FieldPath::new("metadata.annotations").key("volume.beta.kubernetes.io/storage-class");
+        causes.invalid(&path, storage::class_name(claim), "field is immutable");
+    }
+    if requested(claim) < requested(old)
+        && Some(requested(claim)) <= Quantity::of(&old["status"]["capacity"]["storage"])
+    {
+        causes.forbidden(
+            &FieldPath::new("spec.resources.requests.storage"),
+            "field can not be less than status.capacity",
+        );
+    }
+    causes.immutable(&FieldPath::new("volumeMode"), &spec["volumeMode"], &before["volumeMode"]);
+}

@@ -1,0 +1,77 @@
+//! `pods/resize`: the changes that it takes.
+//!
+//! Source: <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>.
+
+use coracle_api::json::{entries, items, items_mut, restore};
+use coracle_api::pod::{CONTAINER_LISTS, RESIZABLE, quantity};
+use serde_json::Value;
+
+use super::update;
+use crate::qos;
+use crate::validation::field::{Causes, FieldPath, same};
+
+/// Discards all changes but those of resources and resize policies. Other names or numbers of containers stay for [`check`] to refuse.
+pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
+    let asked = object["spec"].take();
+    update::restore_all(object, old);
+    let spec = &mut object["spec"];
+    restore(spec, &asked, "resources");
+    for (list, _) in CONTAINER_LISTS {
+        if items(spec, list).len() != items(&asked, list).len() {
+            restore(spec, &asked, list);
+        }
+        for (container, asked) in items_mut(spec, list).iter_mut().zip(items(&asked, list)) {
+            for field in ["name", "resources", "resizePolicy"] {
+                restore(container, asked, field);
+            }
+        }
+    }
+}
+
+/// Checks the step from one spec to the next.
+pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    let class = qos::class_of(old);
+    if qos::class_of(new) != class {
+        causes.invalid(path, class, "Pod QOS Class may not change as a result of resizing");
+    }
+    check_removal(new, old, path, causes);
+    let mut changes_others = changes_fixed(new, old);
+    for (list, _) in CONTAINER_LISTS {
+        let (new, old, path) = (items(new, list), items(old, list), path.child(list));
+        if new.len() != old.len() {
+            causes.forbidden(&path, &format!("{list} may not be added or removed on resize"));
+            continue;
+        }
+        for (index, (new, old)) in new.iter().zip(old).enumerate() {
+            if new["name"] != old["name"] {
+                let why = format!("{list} may not be renamed or reordered on resize");
+                causes.forbidden(&path.index(index).child("name"), &why);
+                continue;
+            }
+            check_removal(new, old, &path.index(index), causes);
+            changes_others |= changes_fixed(new, old);
+        }
+    }
+    if changes_others {
+        causes.forbidden(path, "only cpu and memory resources are mutable");
+    }
+}
+
+/// A container or a spec keeps each request and limit that it has.
+fn check_removal(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    for list in ["requests", "limits"] {
+        if entries(&old["resources"], list).any(|(name, _)| new["resources"][list][name].is_null()) {
+            causes.forbidden(&path.children(&["resources", list]), &format!("resource {list} cannot be removed"));
+        }
+    }
+}
+
+/// Whether a container or a spec changes a resource that cannot be resized.
+fn changes_fixed(new: &Value, old: &Value) -> bool {
+    let (new, old) = (&new["resources"], &old["resources"]);
+    let changes = |list: &str| {
+        let mut fixed = entries(new, list).filter(|(name, _)| !RESIZABLE.contains(&name.as_str()));
+        fixed.any(|(name, amount)| quantity(amount) != quantity(&old[list][name]))
+    };
+    changes("requests") || changes("limits") || !same(&new["claims"], &old["claims"])
+}

@@ -1,0 +1,79 @@
+//! The bodies of subresources: Scale (`/scale`) and Binding (`/binding`).
+
+use coracle_api::Cause;
+use coracle_api::json::text;
+use serde_json::{Value, json};
+
+use crate::rules::Check::Nonnegative;
+use crate::rules::{Cell, Column, Rules, default, field};
+use crate::strategy::Strategy;
+use crate::validation::field::{Causes, FieldPath};
+use crate::{descriptions, table};
+
+const SCALE_COLUMNS: &[Column] = &[
+    table::column("Name", "string", descriptions::NAME).showing(Cell::Field("metadata.name")),
+    table::column("Desired", "integer", descriptions::SCALE_DESIRED).showing(Cell::Field("spec.replicas")),
+    table::column("Available", "integer", descriptions::SCALE_AVAILABLE).showing(Cell::Field("status.replicas")),
+    table::AGE,
+];
+
+pub(super) fn rules() -> Rules {
+    Rules {
+        defaults: vec![default("spec", json!({})), default("status", json!({})), default("status.replicas", 0)],
+        fields: vec![field("spec.replicas", [Nonnegative])],
+        columns: SCALE_COLUMNS.to_vec(),
+        ..Rules::plain()
+    }
+}
+
+#[derive(Debug)]
+struct BindingStrategy;
+
+pub(super) fn binding_rules() -> Rules {
+    Rules { columns: vec![table::NAME, table::AGE], ..Rules::with(BindingStrategy) }
+}
+
+impl Strategy for BindingStrategy {
+    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
+        let (target, path) = (&object["target"], FieldPath::new("target"));
+        let mut causes = Causes::new();
+        let kind = text(target, "kind");
+        if !matches!(kind, "" | "Node") {
+            causes.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
+        }
+        if text(target, "name").is_empty() {
+            causes.required(&path.child("name"), "");
+        }
+        causes.into_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{cells, texts};
+
+    #[test]
+    fn a_scale_shows_what_is_wanted_and_what_there_is() {
+        let scale = json!({"metadata": {"name": "d1", "creationTimestamp": "2026-11-22T10:31:34Z"},
+            "spec": {"replicas": 3}, "status": {"replicas": 2}});
+        assert_eq!(cells(&rules(), &scale), json!(["d1", 3, 2, "0s"]));
+        assert_eq!(
+            texts(rules().validate(&json!({"spec": {"replicas": -1}}), None, "")),
+            ["spec.replicas: Invalid value: -1: must be greater than or equal to 0"]
+        );
+    }
+
+    #[test]
+    fn a_binding_names_a_node() {
+        assert_eq!(
+            texts(binding_rules().validate(&json!({"target": {"kind": "Pod"}}), None, "")),
+            [
+                "target.kind: Unsupported value: \"Pod\": supported values: \"Node\", \"<empty>\"",
+                "target.name: Required value",
+            ]
+        );
+    }
+}

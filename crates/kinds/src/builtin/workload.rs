@@ -1,0 +1,53 @@
+//! The checks that all kinds with a selector and long-running pods share. Their messages name the kind.
+
+use coracle_api::json::{entries, set, text};
+use coracle_api::{LabelSelector, Metadata};
+use serde_json::Value;
+
+use crate::validation::field::{Causes, FieldPath};
+use crate::validation::go_value::shown;
+use crate::validation::label::{self, LABEL_SELECTOR, is_empty_selector};
+use crate::validation::pod_spec::check_template;
+
+/// Checks `spec.selector`, which may not be empty. Returns whether it is well formed.
+pub(super) fn check_selector(spec: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) -> bool {
+    let (selector, at, before) = (&spec["selector"], path.child("selector"), causes.len());
+    label::check_selector(selector, &at, causes);
+    let is_well_formed = causes.len() == before;
+    if !selector.is_null() && is_empty_selector(selector) {
+        causes.invalid(&at, shown(LABEL_SELECTOR, selector), format!("empty selector is invalid for {kind}"));
+    }
+    is_well_formed
+}
+
+/// Checks that the selector selects the template. An absent selector selects nothing.
+pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+    let template = &spec["template"];
+    if LabelSelector::of_workload(&spec["selector"]).is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels))
+    {
+        let why = "`selector` does not match template `labels`";
+        causes.invalid(&path.child("template.metadata.labels"), template["metadata"]["labels"].clone(), why);
+    }
+}
+
+/// Checks the template of pods that never end. `path` is the path of the spec.
+pub(super) fn check_lasting(template: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) {
+    check_template(template, &path.child("template"), causes);
+    let (pod, at) = (&template["spec"], path.child("template.spec"));
+    let policy = text(pod, "restartPolicy");
+    if policy != "Always" {
+        causes.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
+    }
+    if !pod["activeDeadlineSeconds"].is_null() {
+        let why = format!("activeDeadlineSeconds in {kind} is not Supported");
+        causes.forbidden(&at.child("activeDeadlineSeconds"), &why);
+    }
+}
+
+/// Fills an empty map, the field `name` of `parent`, with the labels of the pod template.
+pub(super) fn inherit_labels(object: &mut Value, parent: &str, name: &str) {
+    if entries(&object[parent], name).next().is_none() {
+        let labels = object["spec"]["template"]["metadata"]["labels"].clone();
+        set(&mut object[parent], name, labels);
+    }
+}

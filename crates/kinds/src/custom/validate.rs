@@ -1,0 +1,294 @@
+//! Validation of a custom object against its OpenAPI schema, in the words of `k8s.io/kube-openapi`.
+//!
+//! An update ratchets: the validator skips each value that equals its counterpart in the old object.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use coracle_api::json::{default_zero, text};
+use coracle_api::schema::ListType;
+use coracle_api::{Cause, GroupVersion};
+use serde_json::{Number, Value, json};
+
+use super::node::{INT_OR_STRING, Keyword, Node, Place};
+use crate::validation::field::{field_cause, invalid_cause, not_supported_cause, required_cause};
+use crate::validation::meta::{self, Finalizers, Scope};
+use crate::validation::name::{NameRule, dns_1035_label};
+
+/// The validator stops after this many errors.
+pub(crate) const CAUSES_MAX: usize = 100;
+/// The work for one object: a unit for each node, keyword and listed value, and for each four bytes that a check reads or writes.
+/// Without a bound, `allOf` over a long list would be quadratic.
+const WORK_MAX: usize = 20_000_000;
+
+/// The errors of a value at a place. `old` is the value before an update.
+pub(crate) fn value(node: &Node, value: &Value, old: Option<&Value>, at: &Place<'_>) -> Vec<Cause> {
+    let mut validator = Validator::default();
+    validator.check(node, value, old, at);
+    if validator.work > WORK_MAX {
+        return vec![field_cause(
+            "FieldValueTooMany",
+            "<nil>",
+            "Too many: the schema needs too many checks for this object".into(),
+        )];
+    }
+    validator.causes
+}
+
+#[derive(Default)]
+struct Validator {
+    causes: Vec<Cause>,
+    work: usize,
+}
+
+impl Validator {
+    fn is_done(&self) -> bool {
+        self.causes.len() >= CAUSES_MAX || self.work > WORK_MAX
+    }
+
+    fn push(&mut self, mut cause: Cause) {
+        if cause.field.is_empty() {
+            "<nil>".clone_into(&mut cause.field);
+        }
+        self.work += (cause.field.len() + cause.message.len()) / 4;
+        if !self.is_done() {
+            self.causes.push(cause);
+        }
+    }
+
+    fn invalid(&mut self, at: &Place<'_>, value: &Value, why: &str) {
+        let path = at.dotted();
+        self.push(invalid_cause(&path, value, &format!("{path} in body {why}")));
+    }
+
+    /// Kubernetes names no field for these errors.
+    fn unplaced(&mut self, why: &str) {
+        self.push(invalid_cause("", &"".into(), why));
+    }
+
+    fn mistyped(&mut self, at: &Place<'_>, wanted: &str, found: &str) {
+        let path = at.dotted();
+        let message = format!("Invalid value: {found:?}: {path} in body must be of type {wanted}: {found:?}");
+        self.push(field_cause("FieldValueTypeInvalid", &path, message));
+    }
+
+    fn check(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &Place<'_>) {
+        let children = value.as_array().map(Vec::len).or(value.as_object().map(serde_json::Map::len));
+        self.work += 1 + children.unwrap_or(0) + node.keywords.len() * (1 + value.as_str().map_or(0, str::len) / 4);
+        if self.is_done() || old == Some(value) {
+            return;
+        }
+        let found = match value {
+            Value::Null if node.nullable || node.kind.is_empty() => {
+                let enumeration = node.keywords.iter().filter(|keyword| matches!(keyword, Keyword::Enum(_)));
+                return enumeration.for_each(|keyword| self.keyword(keyword, value, at));
+            }
+            Value::Null => "null",
+            Value::Bool(_) => "boolean",
+            Value::Number(number) if number.is_i64() => "integer",
+            Value::Number(_) => "number",
+            Value::String(_) => "string",
+            Value::Array(_) => "array",
+            Value::Object(_) => "object",
+        };
+        if node.kind != found
+            && !matches!((node.kind, found), ("", _) | ("number", "integer") | (INT_OR_STRING, "integer" | "string"))
+        {
+            self.mistyped(at, node.kind, found);
+            if (node.kind, found) == ("integer", "number") {
+                self.unplaced(&format!("Checked value must be of type integer (default format) in {}", at.dotted()));
+            }
+            return;
+        }
+        node.each_child(value, old, at, &mut |child, value, old, at| self.check(child, value, old, at));
+        for keyword in &node.keywords {
+            self.keyword(keyword, value, at);
+        }
+        let repeated = duplicates(node, value);
+        // A list that had duplicates before its type was declared may keep them.
+        if !repeated.is_empty() && old.is_none_or(|old| duplicates(node, old).is_empty()) {
+            for (index, item) in repeated {
+                let shown = match &node.list_type {
+                    ListType::Map(keys) => keys.iter().filter_map(|key| Some((key, item.get(key)?.clone()))).collect(),
+                    _ => item.clone(),
+                };
+                let path = at.path().index(index).to_string();
+                self.push(field_cause("FieldValueDuplicate", &path, format!("Duplicate value: {shown}")));
+            }
+        }
+    }
+
+    fn keyword(&mut self, keyword: &Keyword, value: &Value, at: &Place<'_>) {
+        let plural = |count: usize| if count == 1 { "" } else { "s" };
+        let too_many = |count: usize, most: usize| {
+            let message = format!("Too many: {count}: must have at most {most} item{}", plural(most));
+            field_cause("FieldValueTooMany", &at.dotted(), message)
+        };
+        match (keyword, value) {
+            (Keyword::AnyOf(nodes) | Keyword::OneOf(nodes) | Keyword::AllOf(nodes), _) => {
+                self.junctor(keyword, nodes, value, at);
+            }
+            (Keyword::Not(node), _) => self.junctor(keyword, std::slice::from_ref(node), value, at),
+            (Keyword::MaxLength(most), Value::String(text)) if text.chars().count() > *most => {
+                let message = format!("Too long: may not be more than {most} byte{}", plural(*most));
+                self.push(field_cause("FieldValueTooLong", &at.dotted(), message));
+            }
+            (Keyword::MinLength(least), Value::String(text)) if text.chars().count() < *least => {
+                self.invalid(at, value, &format!("should be at least {least} chars long"));
+            }
+            (Keyword::Pattern(source, pattern), Value::String(text)) if !pattern.is_match(text) => {
+                self.invalid(at, value, &format!("should match '{source}'"));
+            }
+            (Keyword::Format(name, is_valid), Value::String(text)) if !is_valid(text) => self.mistyped(at, name, text),
+            (Keyword::Int32, _) if value.as_i64().is_some_and(|number| i32::try_from(number).is_err()) => {
+                self.unplaced(&format!("Checked value must be of type integer with format int32 in {}", at.dotted()));
+            }
+            (Keyword::Float, _) if value.as_f64().is_some_and(|number| (number as f32).is_infinite()) => {
+                self.unplaced(&format!("Checked value must be of type number with format float in {}", at.dotted()));
+            }
+            (Keyword::MultipleOf(factor), Value::Number(number)) if !is_multiple(number, factor) => {
+                self.invalid(at, value, &format!("should be a multiple of {factor}"));
+            }
+            (Keyword::Minimum(bound, exclusive) | Keyword::Maximum(bound, exclusive), Value::Number(number)) => {
+                let (order, word) = match keyword {
+                    Keyword::Minimum(..) => (compare(number, bound), "greater"),
+                    _ => (compare(bound, number), "less"),
+                };
+                if order.is_lt() || (*exclusive && order.is_eq()) {
+                    let equal = if *exclusive { "" } else { " or equal to" };
+                    self.invalid(at, value, &format!("should be {word} than{equal} {bound}"));
+                }
+            }
+            (Keyword::MinItems(least), Value::Array(list)) if list.len() < *least => {
+                self.invalid(at, &list.len().into(), &format!("should have at least {least} items"));
+            }
+            (Keyword::MaxItems(most), Value::Array(list)) if list.len() > *most => {
+                self.push(too_many(list.len(), *most));
+            }
+            (Keyword::MinProperties(least), Value::Object(map)) if map.len() < *least => {
+                self.invalid(at, &map.len().into(), &format!("should have at least {least} properties"));
+            }
+            (Keyword::MaxProperties(most), Value::Object(map)) if map.len() > *most => {
+                self.push(too_many(map.len(), *most));
+            }
+            (Keyword::Enum(values), _) => self.enumeration(values, value, at),
+            (Keyword::NoProperties, Value::Object(map)) => {
+                for name in map.keys().take(CAUSES_MAX) {
+                    let why = format!("{}.{name} in body is a forbidden property", at.dotted());
+                    self.push(invalid_cause(&at.dotted(), &name.as_str().into(), &why));
+                }
+            }
+            (Keyword::Required(names), Value::Object(map)) => {
+                self.work += names.len();
+                for name in names.iter().filter(|name| !map.contains_key(*name)).take(CAUSES_MAX) {
+                    self.push(required_cause(&Place::Field(at, name).dotted(), ""));
+                }
+            }
+            (Keyword::EmbeddedResource, Value::Object(_)) => self.embedded_resource(value, at),
+            _ => {}
+        }
+    }
+
+    fn enumeration(&mut self, values: &[Value], value: &Value, at: &Place<'_>) {
+        self.work += values.len();
+        if values.contains(value) {
+            return;
+        }
+        let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let texts: Vec<String> = values.iter().map(shown).collect();
+        let mut cause = not_supported_cause(&at.dotted(), "", &texts.iter().map(String::as_str).collect::<Vec<_>>());
+        cause.message = cause.message.replacen("\"\"", &value.to_string(), 1);
+        self.push(cause);
+    }
+
+    /// `anyOf`, `oneOf`, `allOf` and `not`. Their branches do not ratchet.
+    fn junctor(&mut self, keyword: &Keyword, nodes: &[Node], value: &Value, at: &Place<'_>) {
+        let before = std::mem::take(&mut self.causes);
+        let (mut valid, mut nearest) = (0, Vec::new());
+        for node in nodes {
+            self.check(node, value, None, at);
+            let causes = std::mem::take(&mut self.causes);
+            if causes.is_empty() {
+                valid += 1;
+            } else if nearest.is_empty() || causes.len() < nearest.len() {
+                nearest = causes;
+            }
+        }
+        self.causes = before;
+        let why = match (keyword, valid) {
+            (Keyword::AnyOf(_), 0) => "validate at least one schema (anyOf)".to_owned(),
+            (Keyword::OneOf(_), 0) => "validate one and only one schema (oneOf). Found none valid".to_owned(),
+            (Keyword::OneOf(_), 2..) => {
+                nearest.clear();
+                format!("validate one and only one schema (oneOf). Found {valid} valid alternatives")
+            }
+            (Keyword::AllOf(_), 0) => "validate all the schemas (allOf). None validated".to_owned(),
+            (Keyword::AllOf(_), _) if valid < nodes.len() => "validate all the schemas (allOf)".to_owned(),
+            (Keyword::Not(_), 1) => "not validate the schema (not)".to_owned(),
+            _ => return,
+        };
+        self.unplaced(&format!("{:?} must {why}", at.dotted()));
+        for cause in nearest {
+            self.push(cause);
+        }
+    }
+
+    fn embedded_resource(&mut self, object: &Value, at: &Place<'_>) {
+        let path = |field: &str| at.path().child(field).to_string();
+        for field in ["apiVersion", "kind"] {
+            let Some(value) = object.get(field) else {
+                self.push(required_cause(&path(field), ""));
+                continue;
+            };
+            let why = match (field, value.as_str()) {
+                (_, None) => Some("must be a string".to_owned()),
+                (_, Some("")) => Some("must not be empty".to_owned()),
+                ("kind", Some(kind)) => kind_error(kind),
+                (_, Some(version)) => {
+                    GroupVersion::parse(version).is_none().then(|| format!("unexpected GroupVersion string: {version}"))
+                }
+            };
+            if let Some(why) = why {
+                self.push(invalid_cause(&path(field), value, &why));
+            }
+        }
+        let Some(metadata) = object.get("metadata").filter(|metadata| metadata.is_object()) else { return };
+        let scope = if text(metadata, "namespace").is_empty() { Scope::Cluster } else { Scope::Namespaced };
+        // An embedded object needs no name.
+        let mut named = json!({"metadata": metadata});
+        default_zero(&mut named["metadata"], "name", "embedded");
+        for cause in meta::check_new(&named, scope, NameRule::PathSegment, Finalizers::Any).into_iter().take(CAUSES_MAX)
+        {
+            self.push(Cause { field: path(&cause.field), ..cause });
+        }
+    }
+}
+
+/// The reason why a string is not the name of a kind.
+pub(crate) fn kind_error(kind: &str) -> Option<String> {
+    let errors = dns_1035_label(&kind.to_ascii_lowercase());
+    (!errors.is_empty()).then(|| format!("may have mixed case, but should otherwise match: {}", errors.join(",")))
+}
+
+/// The items of a set or map list that repeat an earlier item.
+fn duplicates<'a>(node: &Node, list: &'a Value) -> Vec<(usize, &'a Value)> {
+    let (Value::Array(list), ListType::Set | ListType::Map(_)) = (list, &node.list_type) else { return Vec::new() };
+    let mut seen = BTreeSet::new();
+    list.iter().enumerate().filter(|(_, item)| !seen.insert(node.identity(item))).take(CAUSES_MAX).collect()
+}
+
+fn compare(left: &Number, right: &Number) -> Ordering {
+    match (left.as_i64(), right.as_i64()) {
+        (Some(left), Some(right)) => left.cmp(&right),
+        _ => left.as_f64().partial_cmp(&right.as_f64()).unwrap_or(Ordering::Equal),
+    }
+}
+
+fn is_multiple(number: &Number, factor: &Number) -> bool {
+    if let (Some(number), Some(factor)) = (number.as_i64(), factor.as_i64()) {
+        return factor > 0 && number % factor == 0;
+    }
+    // Decimal fractions are not exact in binary: 0.3 is a multiple of 0.1.
+    let quotient = number.as_f64().unwrap_or(0.0) / factor.as_f64().unwrap_or(0.0);
+    (quotient - quotient.round()).abs() <= 1e-9 * quotient.abs()
+}

@@ -1,0 +1,146 @@
+//! Checks of fields as data, and the one function that runs them. The messages are Kubernetes' own.
+
+use std::collections::BTreeSet;
+
+use coracle_api::json::items;
+use serde_json::Value;
+
+use super::Text;
+use crate::validation::field::{Causes, FieldPath, same};
+
+/// After this many causes, list items are no longer checked. Otherwise a request of invalid items would get an answer a hundred times its
+/// size.
+const CAUSES_MAX: usize = 1000;
+
+/// The checks of one field.
+#[derive(Clone, Debug)]
+pub struct FieldRule {
+    /// Names parted by dots; `[]` after a name stands for each item. The empty path is the value itself. A field whose parent is
+    /// absent is not checked.
+    pub path: Text,
+    /// The checks, in order.
+    pub checks: Vec<Check>,
+}
+
+/// A check of a field. An absent field passes, unless the variant says otherwise.
+#[derive(Clone, Debug)]
+pub enum Check {
+    /// The field is present and no empty text or list. A failure ends the checks of the field.
+    Required,
+    /// The same, with a sentence that says why.
+    RequiredBecause(&'static str),
+    /// The text is one of these.
+    OneOf(Vec<Text>),
+    /// An update neither changes, adds nor removes the field.
+    Immutable,
+    /// The same for a struct, which the message prints as this type (`meta.v1.LabelSelector`).
+    ImmutableAs(&'static str),
+    /// The same, refused as `Forbidden` with this sentence.
+    Frozen(&'static str),
+    /// The number is not negative.
+    Nonnegative,
+    /// The number is at least this; the text says so.
+    Minimum(i64, &'static str),
+    /// The number is at most this; the text says so.
+    Maximum(i64, &'static str),
+    /// The list or map has at most this many items. A failure ends the checks of the field.
+    MaxItems(usize),
+    /// The text has at most this many bytes.
+    MaxBytes(usize),
+    /// The function finds no error in the text.
+    Format(fn(&str) -> Vec<String>),
+    /// Rules for the fields below this one.
+    Fields(Vec<FieldRule>),
+    /// The same, for a new object only.
+    OnCreate(Vec<FieldRule>),
+    /// The same, for an update only.
+    OnUpdate(Vec<FieldRule>),
+    /// No two items of the list have the same text in this field, or are the same text where the name is empty. The cause names the item.
+    Unique(&'static str),
+    /// The same, with a cause that names the item's field.
+    UniqueField(&'static str),
+    /// A check of an update in code, with the new and the old value. Either may be null.
+    Change(fn(&Value, &Value, &FieldPath, &mut Causes)),
+    /// A check in code.
+    Code(fn(&Value, &FieldPath, &mut Causes)),
+}
+
+/// The checks of the field at a path.
+pub fn field(path: impl Into<Text>, checks: impl Into<Vec<Check>>) -> FieldRule {
+    FieldRule { path: path.into(), checks: checks.into() }
+}
+
+/// An enumeration, in the order in which the message lists it.
+pub fn one_of(values: &[&'static str]) -> Check {
+    Check::OneOf(values.iter().copied().map(Text::Borrowed).collect())
+}
+
+/// Checks a value that lies at `at`. `old` is the value before an update.
+pub fn check(rules: &[FieldRule], value: &Value, old: Option<&Value>, at: &FieldPath, causes: &mut Causes) {
+    for rule in rules {
+        descend(&rule.path, &rule.checks, value, old, at, causes);
+    }
+}
+
+fn descend(path: &str, checks: &[Check], value: &Value, old: Option<&Value>, at: &FieldPath, causes: &mut Causes) {
+    if path.is_empty() {
+        return check_field(checks, value, old, at, causes);
+    }
+    if value.is_null() {
+        return;
+    }
+    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+    let Some(list) = name.strip_suffix("[]") else {
+        return descend(rest, checks, &value[name], old.map(|old| &old[name]), &at.child(name), causes);
+    };
+    for (index, item) in items(value, list).iter().enumerate() {
+        if causes.len() >= CAUSES_MAX {
+            return;
+        }
+        descend(rest, checks, item, old.and_then(|old| old[list].get(index)), &at.child(list).index(index), causes);
+    }
+}
+
+fn check_field(checks: &[Check], value: &Value, old: Option<&Value>, at: &FieldPath, causes: &mut Causes) {
+    let missing = value.is_null() || value.as_str() == Some("") || value.as_array().is_some_and(Vec::is_empty);
+    let count = value.as_array().map(Vec::len).or_else(|| value.as_object().map(serde_json::Map::len)).unwrap_or(0);
+    for one in checks {
+        match (one, value, old) {
+            (Check::Required, ..) if missing => return causes.required(at, ""),
+            (Check::RequiredBecause(why), ..) if missing => return causes.required(at, why),
+            (Check::OneOf(values), Value::String(text), _) if !values.iter().any(|known| known == text) => {
+                let values: Vec<&str> = values.iter().map(AsRef::as_ref).collect();
+                causes.not_supported(at, text.as_str(), &values);
+            }
+            (Check::Immutable, _, Some(old)) => causes.immutable(at, value, old),
+            (Check::ImmutableAs(name), _, Some(old)) => causes.immutable_as(at, name, value, old),
+            (Check::Frozen(why), _, Some(old)) if !same(value, old) => causes.forbidden(at, why),
+            (Check::Nonnegative, ..) => causes.nonnegative(at, value),
+            (Check::Minimum(least, why), ..) if value.as_i64().is_some_and(|number| number < *least) => {
+                causes.invalid(at, value.clone(), why);
+            }
+            (Check::Maximum(most, why), ..) if value.as_i64().is_some_and(|number| number > *most) => {
+                causes.invalid(at, value.clone(), why);
+            }
+            (Check::MaxItems(most), ..) if count > *most => return causes.too_many(at, count, *most),
+            (Check::MaxBytes(most), Value::String(text), _) if text.len() > *most => causes.too_long(at, *most),
+            (Check::Format(errors), Value::String(text), _) => causes.invalid_each(at, text.as_str(), errors(text)),
+            (Check::Unique(key) | Check::UniqueField(key), Value::Array(list), _) => {
+                let mut seen = BTreeSet::new();
+                for (index, item) in list.iter().enumerate() {
+                    let text = if key.is_empty() { item } else { &item[*key] }.as_str().unwrap_or_default();
+                    if !seen.insert(text) && causes.len() < CAUSES_MAX {
+                        let at = at.index(index);
+                        causes.duplicate(&if matches!(one, Check::Unique(_)) { at } else { at.child(key) }, text);
+                    }
+                }
+            }
+            (Check::Change(code), _, Some(old)) => code(value, old, at, causes),
+            (Check::Fields(rules), ..) | (Check::OnCreate(rules), _, None) | (Check::OnUpdate(rules), _, Some(_)) => {
+                check(rules, value, old, at, causes);
+            }
+            (Check::Code(code), ..) if !value.is_null() => code(value, at, causes),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The hooks for the parts of a kind that are code. Its data is in [`crate::rules::Rules`].
+//!
+//! A strategy is pure: it looks at values and at a view, and changes the value it is given.
+
+use std::fmt;
+use std::net::Ipv4Addr;
+
+use coracle_api::{Attributes, Cause, Request, Status};
+use coracle_base::{Now, Rng};
+use coracle_store::{Settlement, View};
+use serde_json::Value;
+
+use crate::authorize::Access;
+use crate::rules::Row;
+
+/// The ranges from which Services and nodes get their addresses and ports.
+#[derive(Clone, Copy, Debug)]
+pub struct Ranges {
+    /// The first address of the service range.
+    pub service_network: Ipv4Addr,
+    /// Its prefix length.
+    pub service_prefix: u8,
+    /// The first address of the pod range; nodes get a /24 each, unless they ask for more.
+    pub pod_network: Ipv4Addr,
+    /// Its prefix length.
+    pub pod_prefix: u8,
+    /// The lowest and highest node port.
+    pub node_ports: (u16, u16),
+}
+
+impl Default for Ranges {
+    fn default() -> Self {
+        Self {
+            service_network: Ipv4Addr::new(10, 43, 0, 0),
+            service_prefix: 16,
+            pod_network: Ipv4Addr::new(10, 42, 0, 0),
+            pod_prefix: 16,
+            node_ports: (30_000, 32_767),
+        }
+    }
+}
+
+/// Pure functions over DER. The driver supplies them, because the library behind them links a source of randomness.
+#[derive(Clone, Copy, Debug)]
+pub struct X509Parser {
+    /// Verifies the signature of a certificate request, and returns whether its subject names this organization.
+    pub request_names: fn(&[u8], &str) -> Result<bool, String>,
+    /// Checks that the bytes are a certificate.
+    pub check_certificate: fn(&[u8]) -> Result<(), String>,
+}
+
+/// The inputs of a strategy.
+#[derive(Debug)]
+pub struct StrategyContext<'a> {
+    /// The state.
+    pub view: &'a View,
+    /// The time.
+    pub now: Now,
+    /// For generated names.
+    pub rng: &'a mut Rng,
+    /// The ranges to allocate from.
+    pub ranges: &'a Ranges,
+    /// The driver's X.509 parser, if it has one.
+    pub x509: Option<X509Parser>,
+    /// The permissions in the view.
+    pub access: Access<'a>,
+    /// The request (its user, its query).
+    pub request: &'a Request,
+    /// The subresource of the request: empty for the object itself, or `status`, `scale`, ...
+    pub subresource: &'a str,
+    /// Texts for `Warning` headers are pushed here.
+    pub warnings: &'a mut Vec<String>,
+}
+
+/// The code of a kind. Values are whole objects with `kind` and `apiVersion`, in the storage version.
+pub trait Strategy: fmt::Debug + Send + Sync {
+    /// Fills in omitted fields, on every write; it must be idempotent.
+    fn default(&self, object: &mut Value) {
+        let _ = object;
+    }
+
+    /// Kubernetes' own mutating admission of a new object. It runs before and after mutating webhooks, so it must be idempotent.
+    fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        let _ = (context, object);
+        Ok(())
+    }
+
+    /// Prepares a new object after admission: drops server-owned fields, and sets the initial status.
+    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+        let _ = (context, object);
+        Ok(())
+    }
+
+    /// Prepares an update: restores the fields that this (sub)resource may not change.
+    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        let _ = (context, object, old);
+        Ok(())
+    }
+
+    /// Whether an object may be deleted at all: admission's last word before a deletion begins.
+    fn validate_delete(&self, context: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {
+        let _ = (context, object);
+        Ok(())
+    }
+
+    /// Validates a new object (without `old`) or an update, in Kubernetes' words and order. [`crate::validation::meta`] has
+    /// already checked the metadata.
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
+        let _ = (object, old, subresource);
+        Vec::new()
+    }
+
+    /// Texts for `Warning` headers about valid but probably unintended fields.
+    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
+        let _ = (object, old, subresource);
+        Vec::new()
+    }
+
+    /// The settlements of the write; `write` is the index of the object's `Put`.
+    fn settlements(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &Value,
+        old: Option<&Value>,
+        write: usize,
+    ) -> Vec<Settlement> {
+        let _ = (context, object, old, write);
+        Vec::new()
+    }
+
+    /// The values of the selectable fields that are computed, and not read from their path.
+    fn attributes(&self, object: &Value) -> Attributes {
+        let _ = object;
+        Attributes::new()
+    }
+
+    /// The whole row, for a kind whose cells depend on each other. A row without cells leaves them to the columns.
+    fn row(&self, object: &Value, now: Now) -> Row {
+        let _ = (object, now);
+        Row::default()
+    }
+}

@@ -1,0 +1,118 @@
+//! Shared by the tests of the kinds: a small world, and the output of checks and rows.
+
+use coracle_api::{Attributes, Cause, GroupResource, Method, Object, ObjectKey, Request, Status, UserInfo};
+use coracle_base::{Now, Rng, Timestamp};
+use coracle_store::{Entry, Settlement, Store, StoreOptions, Transaction, View, Write};
+use serde_json::Value;
+
+use crate::authorize::Authorizer;
+use crate::rules::Rules;
+use crate::strategy::{Ranges, StrategyContext};
+
+/// A state to prepare writes against.
+pub(crate) struct World {
+    store: Store,
+    rng: Rng,
+    request: Request,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl World {
+    pub(crate) fn new() -> Self {
+        Self {
+            store: Store::new(StoreOptions::default()),
+            rng: Rng::seeded(1),
+            request: Request::new(Method::Post, "/", UserInfo::admin("admin")),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Puts an object into the state.
+    #[track_caller]
+    pub(crate) fn with(self, resource: &GroupResource, object: Value) -> Self {
+        self.with_settled(resource, object, Vec::new())
+    }
+
+    /// Stores an object with its settlements.
+    #[track_caller]
+    pub(crate) fn with_settled(
+        mut self,
+        resource: &GroupResource,
+        object: Value,
+        settlements: Vec<Settlement>,
+    ) -> Self {
+        let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
+        let key = ObjectKey::new(resource.clone(), &text("namespace"), &text("name"));
+        let object = Object::new(key.clone(), coracle_api::Revision(0), object, Attributes::new());
+        let write = Write::Put { key, body: object.body().clone(), attributes: Attributes::new() };
+        let mut entry = Entry::at(Timestamp::EPOCH);
+        entry.transactions.push(Transaction { writes: vec![write], settlements, ..Transaction::default() });
+        for result in self.store.apply(1, &entry) {
+            result.expect("the object is written");
+        }
+        self
+    }
+
+    fn context<R>(&mut self, subresource: &str, run: impl FnOnce(&mut StrategyContext<'_>) -> R) -> R {
+        let view: View = self.store.view();
+        run(&mut StrategyContext {
+            view: &view,
+            now: now(),
+            rng: &mut self.rng,
+            ranges: &Ranges::default(),
+            x509: None,
+            access: Authorizer::default().access(&view),
+            request: &self.request,
+            subresource,
+            warnings: &mut self.warnings,
+        })
+    }
+
+    /// Defaults and prepares a new object.
+    pub(crate) fn create(&mut self, rules: &Rules, object: &mut Value) -> Result<(), Status> {
+        rules.default(object);
+        self.context("", |context| rules.prepare_create(context, object))
+    }
+
+    /// Defaults and prepares an update.
+    pub(crate) fn update(
+        &mut self,
+        rules: &Rules,
+        subresource: &str,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        rules.default(object);
+        self.context(subresource, |context| rules.prepare_update(context, object, old))
+    }
+
+    /// Asks whether an object may be deleted.
+    pub(crate) fn delete(&mut self, rules: &Rules, object: &Value) -> Result<(), Status> {
+        self.context("", |context| rules.validate_delete(context, object))
+    }
+
+    /// The settlements of a write.
+    pub(crate) fn settlements(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<Settlement> {
+        self.context("", |context| rules.settlements(context, object, old, 0))
+    }
+}
+
+/// The time of every test: 2026-11-22T10:31:34Z.
+pub(crate) fn now() -> Now {
+    Now { wall: Timestamp::parse("2026-11-22T10:31:34Z").unwrap(), ..Now::default() }
+}
+
+/// Causes as Kubernetes prints them.
+pub(crate) fn texts(causes: Vec<Cause>) -> Vec<String> {
+    causes.into_iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect()
+}
+
+/// The cells of an object's row, as many as there are columns.
+#[track_caller]
+pub(crate) fn cells(rules: &Rules, object: &Value) -> Value {
+    // As a Table reads it.
+    let object = rules.row_fields.read(object.to_string().as_bytes()).unwrap();
+    let row = rules.row(&object, now());
+    assert_eq!(row.cells.len(), rules.columns.len(), "one cell a column");
+    row.cells.into()
+}

@@ -1,0 +1,375 @@
+//! Field paths, and the causes of an `Invalid` status in Kubernetes' words.
+//!
+//! Source of the texts: `k8s.io/apimachinery/pkg/util/validation/field`.
+
+use std::fmt::{self, Display};
+
+use coracle_api::Cause;
+use serde_json::Value;
+
+/// How many bytes of a path need no allocation. Validation builds a path for every field, and prints few of them.
+const INLINE_BYTES: usize = 96;
+
+/// The path of a field, as in `spec.containers[0].ports[1].name`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldPath(PathText);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum PathText {
+    Inline(usize, [u8; INLINE_BYTES]),
+    Long(Vec<u8>),
+}
+
+impl Default for FieldPath {
+    fn default() -> Self {
+        Self(PathText::Inline(0, [0; INLINE_BYTES]))
+    }
+}
+
+impl FieldPath {
+    /// The path of a field of the object itself.
+    pub fn new(field: &str) -> Self {
+        Self::default().with([field])
+    }
+
+    /// The path of a field below this one.
+    #[must_use]
+    pub fn child(&self, field: &str) -> Self {
+        if self.is_root() { Self::new(field) } else { self.with([".", field]) }
+    }
+
+    /// A field of a field: both names at once.
+    #[must_use]
+    pub fn children(&self, fields: &[&str]) -> Self {
+        fields.iter().fold(self.clone(), |path, field| path.child(field))
+    }
+
+    /// An item of the list that this path leads to.
+    #[must_use]
+    pub fn index(&self, index: usize) -> Self {
+        "0123456789".get(index..=index).map_or_else(|| self.key(&index.to_string()), |digit| self.key(digit))
+    }
+
+    /// An entry of the map that this path leads to.
+    #[must_use]
+    pub fn key(&self, key: &str) -> Self {
+        self.with(["[", key, "]"])
+    }
+
+    /// Whether this is the root, before any field.
+    pub fn is_root(&self) -> bool {
+        self.bytes().is_empty()
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match &self.0 {
+            PathText::Inline(length, bytes) => &bytes[..*length],
+            PathText::Long(bytes) => bytes,
+        }
+    }
+
+    fn with<const N: usize>(&self, parts: [&str; N]) -> Self {
+        let added: usize = parts.into_iter().map(str::len).sum();
+        match self.0 {
+            PathText::Inline(mut length, mut bytes) if length + added <= INLINE_BYTES => {
+                for part in parts {
+                    bytes[length..length + part.len()].copy_from_slice(part.as_bytes());
+                    length += part.len();
+                }
+                Self(PathText::Inline(length, bytes))
+            }
+            _ => Self(PathText::Long([self.bytes(), parts.concat().as_bytes()].concat())),
+        }
+    }
+}
+
+impl Display for FieldPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // An error without a field is printed as one about `<nil>`.
+        if self.is_root() { f.write_str("<nil>") } else { f.write_str(&String::from_utf8_lossy(self.bytes())) }
+    }
+}
+
+/// A value as a message prints it: JSON, unless a text of its own was made for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shown(String);
+
+impl Shown {
+    /// A value that is printed as this text.
+    pub fn text(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl<T: Into<Value>> From<T> for Shown {
+    fn from(value: T) -> Self {
+        Self(value.into().to_string())
+    }
+}
+
+impl Display for Shown {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Further causes are only counted: a cause can have fifty times the size of the key that it is about.
+pub const KEPT_MAX: usize = 2_000;
+
+/// Collects causes in the order in which checks find them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Causes {
+    kept: Vec<Cause>,
+    dropped: usize,
+}
+
+impl Causes {
+    /// Nothing is wrong yet.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// `Required value`, with `: <why>` where there is more to say.
+    pub fn required(&mut self, path: &FieldPath, why: &str) {
+        self.push("FieldValueRequired", "Required value".into(), path, why);
+    }
+
+    /// `Invalid value: <value>: <why>`.
+    pub fn invalid(&mut self, path: &FieldPath, value: impl Into<Shown>, why: impl AsRef<str>) {
+        self.push("FieldValueInvalid", format!("Invalid value: {}", value.into()), path, why.as_ref());
+    }
+
+    /// `Invalid value: <why>`, where the value would say nothing.
+    pub fn invalid_without_value(&mut self, path: &FieldPath, why: &str) {
+        self.push("FieldValueInvalid", "Invalid value".into(), path, why);
+    }
+
+    /// One `Invalid value` for each of the texts that a rule gave.
+    pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, why: Vec<String>) {
+        if why.is_empty() {
+            return;
+        }
+        let value = value.into();
+        for text in why {
+            self.invalid(path, value.clone(), text);
+        }
+    }
+
+    /// `Unsupported value: <value>: supported values: "a", "b"`.
+    pub fn not_supported(&mut self, path: &FieldPath, value: impl Into<Shown>, supported: &[&str]) {
+        let quoted: Vec<String> = supported.iter().map(|value| format!("{value:?}")).collect();
+        let why = if quoted.is_empty() { String::new() } else { format!("supported values: {}", quoted.join(", ")) };
+        self.push("FieldValueNotSupported", format!("Unsupported value: {}", value.into()), path, &why);
+    }
+
+    /// `Duplicate value: <value>`.
+    pub fn duplicate(&mut self, path: &FieldPath, value: impl Into<Shown>) {
+        self.push("FieldValueDuplicate", format!("Duplicate value: {}", value.into()), path, "");
+    }
+
+    /// `Duplicate value: <value>: <why>`.
+    pub fn duplicate_because(&mut self, path: &FieldPath, value: impl Into<Shown>, why: &str) {
+        self.push("FieldValueDuplicate", format!("Duplicate value: {}", value.into()), path, why);
+    }
+
+    /// `Forbidden: <why>`.
+    pub fn forbidden(&mut self, path: &FieldPath, why: &str) {
+        self.push("FieldValueForbidden", "Forbidden".into(), path, why);
+    }
+
+    /// `Not found: <value>`.
+    pub fn not_found(&mut self, path: &FieldPath, value: impl Into<Shown>) {
+        self.push("FieldValueNotFound", format!("Not found: {}", value.into()), path, "");
+    }
+
+    /// `Too long: may not be more than <limit> bytes`.
+    pub fn too_long(&mut self, path: &FieldPath, limit: usize) {
+        self.push("FieldValueTooLong", "Too long".into(), path, &format!("may not be more than {limit} bytes"));
+    }
+
+    /// `Too many: <actual>: must have at most <limit> items`.
+    pub fn too_many(&mut self, path: &FieldPath, actual: usize, limit: usize) {
+        let why = format!("must have at most {limit} item{}", if limit == 1 { "" } else { "s" });
+        self.push("FieldValueTooMany", format!("Too many: {actual}"), path, &why);
+    }
+
+    /// The field may not be another value than it was: `Invalid value: <new>: field is immutable`.
+    pub fn immutable(&mut self, path: &FieldPath, new: &Value, old: &Value) {
+        if !same(new, old) {
+            self.invalid(path, new.clone(), "field is immutable");
+        }
+    }
+
+    /// The same for a value of a type that messages print as Go does (`meta.v1.LabelSelector`).
+    pub(crate) fn immutable_as(&mut self, path: &FieldPath, type_name: &str, new: &Value, old: &Value) {
+        if !same(new, old) {
+            self.invalid(path, super::go_value::shown(type_name, new), "field is immutable");
+        }
+    }
+
+    /// A number that must not be below zero.
+    pub fn nonnegative(&mut self, path: &FieldPath, value: &Value) {
+        if let Some(number) = value.as_i64().filter(|number| *number < 0) {
+            self.invalid(path, number, "must be greater than or equal to 0");
+        }
+    }
+
+    /// A text that must be one of a set; `Required value` when it is empty.
+    pub fn one_of(&mut self, path: &FieldPath, value: &str, supported: &[&str]) {
+        if value.is_empty() {
+            self.required(path, "");
+        } else if !supported.contains(&value) {
+            self.not_supported(path, value, supported);
+        }
+    }
+
+    /// Adds a cause that is worded already.
+    pub fn add(&mut self, cause: Cause) {
+        if self.kept.len() < KEPT_MAX {
+            self.kept.push(cause);
+        } else {
+            self.dropped += 1;
+        }
+    }
+
+    /// Adds the causes of another check.
+    pub fn extend(&mut self, other: Self) {
+        self.dropped += other.dropped;
+        for cause in other.kept {
+            self.add(cause);
+        }
+    }
+
+    /// Whether nothing is wrong.
+    pub fn is_empty(&self) -> bool {
+        self.kept.is_empty()
+    }
+
+    /// How much is wrong.
+    pub fn len(&self) -> usize {
+        self.kept.len() + self.dropped
+    }
+
+    /// The causes, for a status.
+    pub fn into_vec(self) -> Vec<Cause> {
+        self.kept
+    }
+
+    fn push(&mut self, reason: &str, mut message: String, path: &FieldPath, why: &str) {
+        if !why.is_empty() {
+            message.push_str(": ");
+            message.push_str(why);
+        }
+        self.add(Cause { reason: reason.to_owned(), message, field: path.to_string() });
+    }
+}
+
+/// Whether two values mean the same: an absent field, a null, an empty list and an empty object are one.
+pub fn same(a: &Value, b: &Value) -> bool {
+    a == b || (is_empty(a) && is_empty(b))
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        _ => false,
+    }
+}
+
+/// A cause about a field; `message` is the whole text behind the field.
+pub fn field_cause(reason: &str, field: &str, message: String) -> Cause {
+    Cause { reason: reason.into(), message, field: field.into() }
+}
+
+/// `Forbidden: <why>`.
+pub fn forbidden_cause(field: &str, why: &str) -> Cause {
+    field_cause("FieldValueForbidden", field, format!("Forbidden: {why}"))
+}
+
+/// `Required value[: <why>]`.
+pub fn required_cause(field: &str, why: &str) -> Cause {
+    let message = if why.is_empty() { "Required value".into() } else { format!("Required value: {why}") };
+    field_cause("FieldValueRequired", field, message)
+}
+
+/// `Invalid value: <value>: <why>`.
+pub fn invalid_cause(field: &str, value: &Value, why: &str) -> Cause {
+    field_cause("FieldValueInvalid", field, format!("Invalid value: {value}: {why}"))
+}
+
+/// `Unsupported value: "x": supported values: "a", "b"`.
+pub fn not_supported_cause(field: &str, value: &str, supported: &[&str]) -> Cause {
+    let list: Vec<String> = supported.iter().map(|one| format!("{one:?}")).collect();
+    field_cause(
+        "FieldValueNotSupported",
+        field,
+        format!("Unsupported value: {value:?}: supported values: {}", list.join(", ")),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_path_of_any_length_prints_whole() {
+        for length in 1..2 * INLINE_BYTES {
+            let name = "x".repeat(length);
+            assert_eq!(FieldPath::new(&name).index(length).child("é").to_string(), format!("{name}[{length}].é"));
+        }
+    }
+
+    #[test]
+    fn each_cause_has_the_text_and_reason_that_kubernetes_gives() {
+        let path = FieldPath::new("spec").child("ports").index(1).child("name");
+        let mut causes = Causes::new();
+        causes.required(&path, "");
+        causes.required(&path, "name or generateName is required");
+        causes.invalid(&path, "A b", "must be lower case");
+        causes.invalid(&path, 70_000, "must be between 1 and 65535, inclusive");
+        causes.invalid(&path, json!({"a": "c"}), "no match");
+        causes.not_supported(&path, "x", &["A", "B"]);
+        causes.duplicate(&path, "x");
+        causes.forbidden(&path, "not now");
+        causes.not_found(&path, "x");
+        causes.too_long(&path, 63);
+        causes.too_many(&path, 9, 8);
+        let texts: Vec<String> = causes.into_vec().into_iter().map(|c| format!("{} {}", c.reason, c.message)).collect();
+        assert_eq!(
+            texts,
+            [
+                "FieldValueRequired Required value",
+                "FieldValueRequired Required value: name or generateName is required",
+                "FieldValueInvalid Invalid value: \"A b\": must be lower case",
+                "FieldValueInvalid Invalid value: 70000: must be between 1 and 65535, inclusive",
+                "FieldValueInvalid Invalid value: {\"a\":\"c\"}: no match",
+                "FieldValueNotSupported Unsupported value: \"x\": supported values: \"A\", \"B\"",
+                "FieldValueDuplicate Duplicate value: \"x\"",
+                "FieldValueForbidden Forbidden: not now",
+                "FieldValueNotFound Not found: \"x\"",
+                "FieldValueTooLong Too long: may not be more than 63 bytes",
+                "FieldValueTooMany Too many: 9: must have at most 8 items",
+            ]
+        );
+        assert_eq!(path.to_string(), "spec.ports[1].name");
+    }
+
+    #[test]
+    fn causes_beyond_the_bound_are_only_counted() {
+        let mut causes = Causes::new();
+        for _ in 0..=KEPT_MAX {
+            causes.required(&FieldPath::new("spec"), "");
+        }
+        assert_eq!(causes.len(), KEPT_MAX + 1);
+        assert_eq!(causes.into_vec().len(), KEPT_MAX);
+    }
+
+    #[test]
+    fn an_absent_map_is_the_same_as_an_empty_one() {
+        assert!(same(&Value::Null, &json!({})) && same(&json!([]), &Value::Null) && !same(&json!(0), &Value::Null));
+    }
+}
