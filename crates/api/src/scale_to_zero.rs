@@ -1,7 +1,17 @@
-//! The annotations of a Deployment that stops while no client calls it.
+//! A Deployment that stops while no client calls it: its annotations, and the patch that stops or starts it.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
+use crate::{Object, ObjectKey, Uid};
+
+/// The name in Events, managed fields and the user.
+pub const COMPONENT: &str = "scale-to-zero";
+/// The path at which the leader's driver answers its controller with [`IdleTimes`]. Clients cannot read it.
+pub const IDLE_TIMES_PATH: &str = "/coracle/v1/idle-times";
 /// The user's annotation: the time without a connection after which the Deployment stops. [`idle_time`] reads it.
 pub const ANNOTATION: &str = "coracle.dev/scale-to-zero";
 /// Coracle's annotation on a stopped Deployment: the replicas that the next connection restores.
@@ -16,4 +26,77 @@ pub fn idle_time(text: &str) -> Result<Duration, &'static str> {
     let time = text.parse::<jiff::SignedDuration>().ok().and_then(|time| Duration::try_from(time).ok());
     time.filter(|time| (Duration::from_secs(1)..=Duration::from_hours(24)).contains(time))
         .ok_or("must be a duration from 1s to 24h, such as 30s or 5m")
+}
+
+/// By namespace and name, the time since a Service's last connection on any member. A Service without calls is absent.
+pub type IdleTimes = BTreeMap<String, BTreeMap<String, Duration>>;
+
+/// An annotated Deployment.
+#[derive(Debug)]
+pub struct Scaled {
+    /// Its key.
+    pub key: ObjectKey,
+    /// Its uid.
+    pub uid: Uid,
+    /// The time without a connection after which it stops.
+    pub idle_time: Duration,
+    /// `spec.replicas`; 0 while it is stopped.
+    pub replicas: i64,
+    /// The replicas after a start: 1 or more.
+    pub stopped_replicas: i32,
+    /// Whether it is stopped, or more of its pods will become ready.
+    pub expects_pods: bool,
+    generation: i64,
+    pod_labels: Value,
+}
+
+impl Scaled {
+    /// `None` for a Deployment that is being deleted, or not annotated.
+    pub fn of(object: &Object) -> Option<Self> {
+        // Few Deployments have the annotation, and connections wait while this function decodes.
+        let is_live = object.metadata().deletion_timestamp.is_none();
+        str::from_utf8(&object.metadata_json()).ok().filter(|_| is_live)?.find(ANNOTATION)?;
+        let value = object.value(None);
+        let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
+        let status = |name: &str| value["status"][name].as_i64().unwrap_or(0);
+        let (replicas, generation) = (value["spec"]["replicas"].as_i64()?, object.metadata().generation);
+        Some(Self {
+            idle_time: idle_time(annotation(ANNOTATION)?).ok()?,
+            key: object.key().clone(),
+            uid: object.metadata().uid.clone()?,
+            generation,
+            replicas,
+            stopped_replicas: annotation(STOPPED_REPLICAS).and_then(|text| text.parse().ok()).unwrap_or(1).max(1),
+            expects_pods: replicas == 0
+                || status("readyReplicas") < replicas
+                || status("observedGeneration") < generation,
+            pod_labels: value["spec"]["template"]["metadata"]["labels"].clone(),
+        })
+    }
+
+    /// Whether the object still has this spec and these annotations.
+    pub fn is_current(&self, object: &Object) -> bool {
+        object.metadata().uid.as_ref() == Some(&self.uid) && object.metadata().generation == self.generation
+    }
+
+    /// Whether a Service of its namespace selects its pods. A headless one does not count: its clients connect to the pods directly.
+    pub fn is_behind(&self, service: &Value) -> bool {
+        let selector = service["spec"]["selector"].as_object().filter(|selector| !selector.is_empty());
+        selector.is_some_and(|selector| selector.iter().all(|(name, value)| self.pod_labels[name] == *value))
+            && service["spec"]["clusterIP"].as_str().is_some_and(|address| address.parse::<IpAddr>().is_ok())
+    }
+
+    /// The JSON patch that sets the replicas. It fails if the spec or the annotations have changed, but not for a new status.
+    pub fn patch(&self, replicas: i32) -> Value {
+        let note = format!("/metadata/annotations/{}", STOPPED_REPLICAS.replace('/', "~1"));
+        let mut patch = vec![
+            json!({"op": "test", "path": "/metadata/uid", "value": self.uid.as_str()}),
+            json!({"op": "test", "path": "/metadata/generation", "value": self.generation}),
+            json!({"op": "add", "path": "/spec/replicas", "value": replicas}),
+            // A start adds the note, too: the removal of an absent field would fail.
+            json!({"op": "add", "path": note, "value": self.replicas.to_string()}),
+        ];
+        patch.extend((replicas > 0).then(|| json!({"op": "remove", "path": note})));
+        patch.into()
+    }
 }

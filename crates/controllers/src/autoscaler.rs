@@ -102,10 +102,11 @@ impl Controller for AutoscalerController {
         Outcome { requeue_after: Some(state.next_round.saturating_since(now)), ..round.actions.into() }
     }
 
-    fn fetched(&mut self, key: &ObjectKey, index: usize, response: &Response) {
+    fn fetched(&mut self, key: &ObjectKey, index: usize, response: &Response) -> Vec<ObjectKey> {
         if let Some(state) = self.states.get_mut(key) {
             state.answers.insert(index, response.clone());
         }
+        Vec::new()
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {

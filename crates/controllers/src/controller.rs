@@ -82,6 +82,16 @@ impl Watch {
     pub fn own(resource: GroupResource) -> Self {
         Self::of_metadata(resource, |_, object| vec![object.key().clone()])
     }
+
+    /// The keys for the changes after `seen`. Without `seen`, or beyond the watch window, the keys for all watched objects.
+    pub fn keys_after(&self, view: &View, seen: Option<Revision>) -> Vec<ObjectKey> {
+        let changed = view.changed_after(seen.unwrap_or_default()).filter(|resource| self.on.includes(resource));
+        let states = changed.flat_map(|resource| match seen.and_then(|seen| view.changes_after(resource, seen).ok()) {
+            Some(changes) => changes.into_iter().flat_map(|change| [change.old, change.new]).flatten().collect(),
+            None => view.list(resource, None).cloned().collect::<Vec<_>>(),
+        });
+        states.flat_map(|object| (self.keys)(view, &object)).collect()
+    }
 }
 
 impl fmt::Debug for Watch {
@@ -316,7 +326,11 @@ pub trait Controller: fmt::Debug + Send {
     }
 
     /// Gets the answer to the [`Action::Get`] at this index of the key's last actions. The key is reconciled again after the last answer.
-    fn fetched(&mut self, _key: &ObjectKey, _index: usize, _response: &Response) {}
+    ///
+    /// Returns other keys to reconcile, which the answer serves too.
+    fn fetched(&mut self, _key: &ObjectKey, _index: usize, _response: &Response) -> Vec<ObjectKey> {
+        Vec::new()
+    }
 
     /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be half changed. A controller that
     /// remembers something of each key implements this method; what it remembers of others is untouched by a reconcile.

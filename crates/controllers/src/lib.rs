@@ -40,6 +40,7 @@ mod pod_garbage_collector;
 mod policy_status;
 mod replica_set;
 mod resource_quota;
+mod scale_to_zero;
 mod service;
 mod service_account;
 mod service_load_balancer;
@@ -76,9 +77,11 @@ pub use persistent_volume::PersistentVolumeController;
 pub use pod_garbage_collector::PodGarbageCollector;
 pub use pod_index::PodIndex;
 pub use policy_status::PolicyStatusController;
+pub use queue::Queue;
 pub use refusals::{Failure, Refusals};
 pub use replica_set::ReplicaSetController;
 pub use resource_quota::ResourceQuotaController;
+pub use scale_to_zero::ScaleToZeroController;
 pub use service_account::{RootCaPublisher, ServiceAccountController};
 pub use service_load_balancer::ServiceLoadBalancerController;
 pub use stateful_set::StatefulSetController;
@@ -121,5 +124,6 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(ExpiryController::of_signing_requests()),
         Box::new(VolumeAttributesClassProtection),
         Box::new(ExpiryController::of_events()),
+        Box::new(ScaleToZeroController::default()),
     ]
 }

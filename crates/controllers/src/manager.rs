@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use coracle_api::resources::EVENTS;
 use coracle_api::{GroupResource, Object, ObjectKey, Response};
-use coracle_base::{Instant, Now, caught};
+use coracle_base::{Backoff, Instant, Now, caught};
 use coracle_store::{Change, Sweep, View};
 
 use crate::controller::OnUpdate;
@@ -25,6 +25,10 @@ use crate::{
 pub(crate) const ACTIONS_MAX: usize = 100;
 /// How many objects of a resync are looked at in one call, for the same reason.
 const OBJECTS_PER_SLICE: usize = 256;
+/// The waits after failures: the values of client-go's controller rate limiter.
+const BACKOFF: Backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(1000);
 /// The longest back-off of a key that has other work besides its refused actions.
 const BUSY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -189,7 +193,9 @@ impl Manager {
         if let Some(InFlight { slot, attempts, .. }) = self.in_flight.get(&id)
             && matches!(attempts.get(index), Some((Verb::Get, _)))
         {
-            self.controllers[slot.0].fetched(&slot.1, index, response);
+            for key in self.controllers[slot.0].fetched(&slot.1, index, response) {
+                self.queue.add((slot.0, key));
+            }
             self.busy.insert(slot.clone(), true);
         }
     }
@@ -225,7 +231,7 @@ impl Manager {
         if self.refusals.entry(slot.clone()).or_default().note(&written, failures) || changed {
             self.queue.add_at(slot.clone(), now.mono + BUSY_BACKOFF_MAX);
         }
-        self.queue.add_after_failure(slot, now.mono);
+        self.queue.add_after_failure(slot, BACKOFF, now.mono);
     }
 
     /// When [`Self::next`] has something to do: the origin means at once.
@@ -289,7 +295,7 @@ impl Manager {
             Err(panic) => {
                 let (index, key) = (*index, object.key().clone());
                 self.say_panicked(view, index, &key, &panic);
-                self.unheard.add_after_failure((at, key), self.now);
+                self.unheard.add_after_failure((at, key), BACKOFF, self.now);
                 false
             }
         }
@@ -353,7 +359,7 @@ impl Manager {
             Err(panic) => {
                 controller.forget(&slot.1);
                 self.say_panicked(view, slot.0, &slot.1, &panic);
-                self.queue.add_after_failure(slot, now.mono);
+                self.queue.add_after_failure(slot, BACKOFF, now.mono);
                 return None;
             }
         };

@@ -3,14 +3,10 @@
 //! It knows no controller and no object: only slots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
 
 use coracle_api::ObjectKey;
 use coracle_base::{Backoff, DelayQueue, Instant};
 
-/// The first wait after a failure, and the longest: the values of client-go's controller rate limiter.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(1000);
 /// How many keys of one controller stand in the common line. A deleted owner wakes all its pods, which must not delay other controllers.
 const SHARE_MAX: usize = 256;
 
@@ -21,7 +17,7 @@ pub(crate) type Slot = (usize, ObjectKey);
 ///
 /// It holds a slot at most once in each part, so objects times controllers bound it.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
+pub struct Queue {
     ready: VecDeque<Slot>,
     /// By the controller's number.
     shares: BTreeMap<usize, Share>,
@@ -43,7 +39,7 @@ struct Share {
 
 impl Queue {
     /// Asks for a slot; nothing happens when it is asked for already.
-    pub(crate) fn add(&mut self, slot: Slot) {
+    pub fn add(&mut self, slot: Slot) {
         if self.resting.due(&slot).is_some() {
             self.woken.insert(slot);
         } else if self.queued.insert(slot.clone()) {
@@ -58,29 +54,28 @@ impl Queue {
     }
 
     /// Asks for a slot at an instant, or earlier when it is asked for earlier.
-    pub(crate) fn add_at(&mut self, slot: Slot, instant: Instant) {
+    pub fn add_at(&mut self, slot: Slot, instant: Instant) {
         self.delayed.set_earlier(slot, instant);
     }
 
-    /// Asks for a slot after its next back-off.
-    pub(crate) fn add_after_failure(&mut self, slot: Slot, now: Instant) {
-        let backoff = self.backoffs.entry(slot.clone()).or_insert_with(|| Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX));
-        let wait = backoff.next_wait();
+    /// Asks for a slot after its next wait. `backoff` gives the waits of a slot that has not failed before.
+    pub fn add_after_failure(&mut self, slot: Slot, backoff: Backoff, now: Instant) {
+        let wait = self.backoffs.entry(slot.clone()).or_insert(backoff).next_wait();
         self.add_at(slot, now + wait);
     }
 
     /// A slot succeeded: its next failure waits the shortest time again.
-    pub(crate) fn forget_failures(&mut self, slot: &Slot) {
+    pub fn forget_failures(&mut self, slot: &Slot) {
         self.backoffs.remove(slot);
     }
 
     /// Holds a slot back until an instant, even if it is added again.
-    pub(crate) fn rest(&mut self, slot: Slot, until: Instant) {
+    pub fn rest(&mut self, slot: Slot, until: Instant) {
         self.resting.set(slot, until);
     }
 
     /// Takes the next slot that is ready.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<Slot> {
+    pub fn pop(&mut self, now: Instant) -> Option<Slot> {
         while let Some(slot) = self.resting.pop(now) {
             if self.woken.remove(&slot) {
                 self.add(slot);
@@ -102,7 +97,7 @@ impl Queue {
     }
 
     /// When [`Self::pop`] has something: at once (the origin), at an instant, or never.
-    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
+    pub fn next_wakeup(&self) -> Option<Instant> {
         if !self.ready.is_empty() {
             return Some(Instant::ZERO);
         }

@@ -283,7 +283,15 @@ impl World {
                 let Some(object) = self.view().object(key).cloned() else {
                     return Err(Status::not_found(&key.resource, &key.name));
                 };
-                let Patch::Merge(patch) = patch else { panic!("only merge patches here") };
+                let patch = match patch {
+                    Patch::Merge(patch) => patch,
+                    Patch::Json(patch) => {
+                        self.write(key, coracle_api::patch::json_patch(&object.value(None), patch).unwrap());
+                        self.done.insert(summary);
+                        return Ok(());
+                    }
+                    Patch::Strategic(_) => panic!("no controller sends a strategic merge patch"),
+                };
                 let asked = patch["metadata"]["resourceVersion"].as_str().and_then(Revision::parse);
                 if asked.is_some_and(|asked| asked != object.revision()) {
                     return Err(Status::conflict(&key.resource, &key.name, "the object has been modified"));

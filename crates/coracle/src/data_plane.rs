@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 
-use coracle_api::{Request, Uid};
+use coracle_api::scale_to_zero::IdleTimes;
+use coracle_api::{Request, Response, Status, Uid};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Now, Rng};
 use coracle_network::dialer::PodPort;
 use coracle_network::traffic::ServiceTraffic;
-use coracle_network::{Api, Pods, Range, Responding, scale_to_zero};
+use coracle_network::{Api, Pods, Range, Responding};
 use coracle_node::runtime::{Connecting, Runtime};
 
 use crate::Error;
@@ -105,19 +106,24 @@ pub(crate) async fn traffic(process: &Process) -> (Vec<ServiceTraffic>, bool) {
     (others.into_iter().flatten().flatten().chain(process.data_plane.traffic.report()).collect(), is_complete)
 }
 
+/// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not answer; then nothing stops.
+pub(crate) async fn idle_times(process: &Process) -> Response {
+    let (reports, true) = traffic(process).await else {
+        return Status::failure(503, None, "a member did not report its traffic").into();
+    };
+    let mut times = IdleTimes::new();
+    for ServiceTraffic { namespace, name, idle, .. } in reports {
+        let least = times.entry(namespace).or_default().entry(name).or_insert(idle);
+        *least = idle.min(*least);
+    }
+    Response::json(200, serde_json::json!(times).to_string())
+}
+
 /// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS
 /// where the member serves it at one of this machine.
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
     let plane = Arc::clone(&member.process.data_plane);
-    let process = Arc::clone(&member.process);
-    let gather = move || {
-        let process = Arc::clone(&process);
-        async move {
-            let (reports, is_complete) = traffic(&process).await;
-            is_complete.then_some(reports)
-        }
-    };
-    member.spawn("scale to zero", scale_to_zero::serve(plane, gather));
+    member.spawn("scale from zero", crate::scale_from_zero::run(member.process.reconciler(), plane));
     start_edge(site, member).await
 }
 

@@ -76,10 +76,12 @@ mod peers;
 mod presence;
 mod process;
 mod quorum;
+mod reconciler;
 mod recovery;
 #[cfg(feature = "wasm")]
 mod registries;
 mod restart;
+mod scale_from_zero;
 mod seat;
 mod settings;
 mod signer;

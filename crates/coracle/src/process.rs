@@ -37,6 +37,7 @@ use crate::metrics::Metrics;
 use crate::node::Nodes;
 use crate::peers::Peers;
 use crate::quorum::{self, Quorum};
+use crate::reconciler::Reconciler;
 use crate::tls::Authority;
 
 /// How long a read waits for a revision that the member has not reached (Kubernetes' own three seconds).
@@ -168,6 +169,12 @@ impl Process {
     /// A generator of its own for one request or task.
     pub(crate) fn fork_rng(&self) -> Rng {
         self.rng.lock().expect("nothing panics while it draws").fork()
+    }
+
+    /// The handles for a controller that needs IO.
+    pub(crate) fn reconciler(&self) -> Reconciler {
+        let (views, leads) = (self.views.clone(), self.standing.leads.clone());
+        Reconciler { views, leads, api: Arc::clone(&self.data_plane.api), shutdown: self.shutdown.clone() }
     }
 
     /// Transfers the leadership before this member stops, and waits at most a second for it. That spares the cluster an election timeout.
@@ -328,6 +335,9 @@ impl Process {
 
     /// The same for a request of the control plane: its transactions count in the term of its lead only.
     pub(crate) async fn respond_in_term(&self, request: Request, term: u64) -> Response {
+        if request.path == coracle_api::scale_to_zero::IDLE_TIMES_PATH {
+            return crate::data_plane::idle_times(self).await;
+        }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
         match (self.answer_in_term(request, Some(term), None).await, read) {
             (Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {

@@ -5,19 +5,19 @@
 
 mod certificate;
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use coracle_api::resources::{CERTIFICATE_SIGNING_REQUEST, CERTIFICATE_SIGNING_REQUESTS};
-use coracle_api::{Method, Object, Request, Revision, UserInfo};
+use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
 use coracle_apiserver::{X509Parser, request_der};
+use coracle_controllers::Watch;
+use futures_util::stream;
 use serde_json::{Value, json};
 use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest};
 
-use crate::process::Process;
-use crate::tls::CERTIFICATE_DAYS;
+use crate::Error;
+use crate::reconciler::{Reconciler, Requeue};
+use crate::tls::{Authority, CERTIFICATE_DAYS};
 
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
@@ -27,8 +27,6 @@ const EMAIL: u64 = 1;
 const DNS: u64 = 2;
 const URI: u64 = 6;
 const IP: u64 = 7;
-/// The wait before the signer repeats a write that failed.
-const RETRY: Duration = Duration::from_secs(5);
 
 /// The parser that the API server validates with.
 pub(crate) const PARSER: X509Parser = X509Parser {
@@ -39,42 +37,35 @@ pub(crate) const PARSER: X509Parser = X509Parser {
 };
 
 /// Signs while the member leads, until it stops.
-pub(crate) async fn run(process: Arc<Process>) {
-    process.shutdown.run_until_cancelled(follow(&process)).await;
+pub(crate) async fn run(reconciler: Reconciler, authority: Authority) {
+    let watches = [Watch::own(CERTIFICATE_SIGNING_REQUESTS)];
+    reconciler.run(&watches, stream::empty(), |key| reconcile(&reconciler, &authority, key)).await;
 }
 
-async fn follow(process: &Process) -> Option<()> {
-    let (mut views, mut leads) = (process.views.clone(), process.standing.leads.clone());
-    let (resource, mut done) = (CERTIFICATE_SIGNING_REQUESTS, Revision::default());
-    loop {
-        views.wait_for(|view| view.last_change(&resource) > done).await.ok()?;
-        leads.wait_for(|leads| *leads).await.ok()?;
-        let view = process.view();
-        let changed: Vec<_> = view.list(&resource, None).filter(|object| object.revision() > done).cloned().collect();
-        let mut has_failed = false;
-        for object in changed {
-            has_failed |= answer(process, &object)
-                .await
-                .inspect_err(|why| tracing::warn!(request = %object.key(), why, "a certificate was not issued"))
-                .is_err();
-        }
-        if has_failed {
-            tokio::time::sleep(RETRY).await;
-        } else {
-            done = view.revision();
-        }
-    }
+async fn reconcile(reconciler: &Reconciler, authority: &Authority, key: ObjectKey) -> Requeue {
+    let object = reconciler.object(&key).filter(|_| *reconciler.leads.borrow());
+    let why = match object.and_then(|object| answer(authority, &object).transpose()) {
+        None => return Requeue::OnChange,
+        Some(Err(error)) => error.to_string(),
+        Some(Ok(write)) => match reconciler.api.respond(write).await.status {
+            // After a conflict the signer sees the newer object anyway.
+            200 | 404 | 409 => return Requeue::OnChange,
+            code => format!("the API server answered {code}"),
+        },
+    };
+    tracing::warn!(request = %key, why, "a certificate was not issued");
+    Requeue::Retry
 }
 
-/// Writes the certificate or the condition `Failed`, if the request waits for one of these signers.
-async fn answer(process: &Process, object: &Object) -> Result<(), String> {
+/// The write of the certificate or of the condition `Failed`, if the request waits for one of these signers.
+fn answer(authority: &Authority, object: &Object) -> Result<Option<Request>, Error> {
     let signer = object.attribute("spec.signerName");
     let mut value = object.value(Some(&CERTIFICATE_SIGNING_REQUEST));
     let mut conditions = value["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let has = |name: &str| conditions.iter().any(|condition| condition["type"] == name);
     let waits = has("Approved") && !has("Denied") && !has("Failed") && value["status"]["certificate"].is_null();
     if !waits || ![CLIENT, KUBELET_CLIENT, KUBELET_SERVING].contains(&signer) {
-        return Ok(());
+        return Ok(None);
     }
     let der = request_der(&value).unwrap_or_default();
     let usages: Vec<&str> =
@@ -83,8 +74,7 @@ async fn answer(process: &Process, object: &Object) -> Result<(), String> {
         Ok(request) => {
             let asked = value["spec"]["expirationSeconds"].as_i64().unwrap_or(i64::MAX);
             let validity = time::Duration::seconds(asked).min(time::Duration::days(CERTIFICATE_DAYS));
-            let pem = certificate::issue(&process.access.authority, &request, &usages, validity)
-                .map_err(|error| error.to_string())?;
+            let pem = certificate::issue(authority, &request, &usages, validity)?;
             value["status"]["certificate"] = BASE64_STANDARD.encode(pem).into();
         }
         Err(why) => {
@@ -94,13 +84,8 @@ async fn answer(process: &Process, object: &Object) -> Result<(), String> {
         }
     }
     let path = format!("/apis/certificates.k8s.io/v1/certificatesigningrequests/{}/status", object.key().name);
-    let mut write = Request::new(Method::Put, path, UserInfo::admin("system:controller:certificate-controller"));
-    write.user_agent = Some("certificate-controller".into());
-    match process.respond(write.json(value)).await.status {
-        // After a conflict the signer sees the newer object anyway.
-        200 | 404 | 409 => Ok(()),
-        code => Err(format!("the API server answered {code}")),
-    }
+    let write = Request::new(Method::Put, path, UserInfo::controller("certificate-controller")).json(value);
+    Ok(Some(Request { user_agent: Some("certificate-controller".into()), ..write }))
 }
 
 fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, String> {

@@ -2,36 +2,33 @@
 //!
 //! The volume controller decides which volumes exist. A folder without a volume is never touched: an older backup may not know it.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::OnceLock;
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::{FOLDER, FOLDER_FAILED, VOLUME_PROTECTION, attribute};
-use coracle_api::{Method, Object, Request, UserInfo};
+use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
+use coracle_controllers::Watch;
 use coracle_images::files::{create_private_dir, remove_dir};
+use futures_util::stream;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::claims::{self, VOLUMES};
 use crate::member::{Member, Site};
-use crate::process::Process;
-
-/// The wait after a failure, unless a volume changes sooner.
-const RETRY: Duration = Duration::from_secs(5);
+use crate::reconciler::{Reconciler, Requeue};
 
 /// The folders of one node.
 #[derive(Debug)]
 pub(crate) struct Folders {
-    process: Arc<Process>,
+    reconciler: Reconciler,
     node: String,
     /// The member's data directory.
     directory: Option<PathBuf>,
     /// Stands in for it in a cluster that keeps nothing, from the first volume on.
-    temporary: Option<TempDir>,
+    temporary: OnceLock<TempDir>,
     #[cfg(feature = "docker")]
     docker: Option<PathBuf>,
 }
@@ -39,68 +36,49 @@ pub(crate) struct Folders {
 impl Folders {
     pub(crate) fn new(site: &Site, member: &Member) -> Self {
         Self {
-            process: Arc::clone(&member.process),
+            reconciler: member.process.reconciler(),
             node: site.name_of(member.id),
             directory: site.directory_of(member.id).map(|directory| directory.path().to_owned()),
-            temporary: None,
+            temporary: OnceLock::new(),
             #[cfg(feature = "docker")]
             docker: site.settings.docker.clone(),
         }
     }
 
-    /// Runs until the member stops. It has a timer only after a failure.
-    pub(crate) async fn run(mut self) {
-        let shutdown = self.process.shutdown.clone();
-        shutdown.run_until_cancelled(Box::pin(self.follow())).await;
-        if let Some(temporary) = &self.temporary
+    /// Runs until the member stops, and then removes the temporary volumes.
+    pub(crate) async fn run(self) {
+        self.reconciler.run(&[Watch::own(PERSISTENT_VOLUMES)], stream::empty(), |key| self.reconcile(key)).await;
+        if let Some(temporary) = self.temporary.get()
             && let Err(error) = self.remove(temporary.path().join(VOLUMES)).await
         {
             tracing::warn!(%error, "the temporary volumes stay");
         }
     }
 
-    async fn follow(&mut self) {
-        let (mut views, mut done) = (self.process.views.clone(), BTreeMap::new());
-        loop {
-            let view = self.process.view();
-            let seen = view.last_change(&PERSISTENT_VOLUMES);
-            let volumes: Vec<_> = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &self.node).cloned().collect();
-            drop(view);
-            let before = std::mem::take(&mut done);
-            for volume in &volumes {
-                if before.get(volume.key()) == Some(&volume.revision()) || self.reconcile(volume).await {
-                    done.insert(volume.key().clone(), volume.revision());
-                }
-            }
-            tokio::select! {
-                true = async { views.wait_for(|view| view.last_change(&PERSISTENT_VOLUMES) != seen).await.is_ok() } => {}
-                () = tokio::time::sleep(RETRY), if done.len() < volumes.len() => {}
-                else => std::future::pending().await,
-            }
-        }
-    }
-
-    /// Brings the folder and the volume into agreement. Returns false if that has to be tried again.
-    async fn reconcile(&mut self, object: &Object) -> bool {
+    /// Brings the folder and the volume into agreement, if the volume is on this node.
+    async fn reconcile(&self, key: ObjectKey) -> Requeue {
+        let own = self.reconciler.object(&key).filter(|volume| volume.attribute(attribute::NODE) == self.node);
+        let Some(object) = own else { return Requeue::OnChange };
         let volume = object.value(None);
-        let (is_done, subresource, patch) = match self.change_folder(object, &volume).await {
+        let (is_done, subresource, patch) = match self.change_folder(&object, &volume).await {
             Ok(Some(metadata)) => (true, "", json!({"metadata": metadata})),
-            Ok(None) if volume["status"]["reason"] != FOLDER_FAILED => return true,
+            Ok(None) if volume["status"]["reason"] != FOLDER_FAILED => return Requeue::OnChange,
             Ok(None) => (true, "/status", json!({"status": {"reason": null, "message": null}})),
             Err(error) => {
-                let message = format!("the folder of volume {} on node {:?}: {error}", object.key().name, self.node);
+                let message = format!("the folder of volume {} on node {:?}: {error}", key.name, self.node);
                 (false, "/status", json!({"status": {"reason": FOLDER_FAILED, "message": message}}))
             }
         };
-        let path = format!("/api/v1/persistentvolumes/{}{subresource}", object.key().name);
+        let path = format!("/api/v1/persistentvolumes/{}{subresource}", key.name);
         let request = Request::new(Method::Patch, path, UserInfo::admin("system:coracle:volumes"))
             .query("fieldManager", "coracle-volumes")
             .content_type("application/strategic-merge-patch+json");
-        self.process.respond(request.json(patch)).await.is_success() && is_done
+        let is_written = self.reconciler.api.respond(request.json(patch)).await.is_success();
+        if is_written && is_done { Requeue::OnChange } else { Requeue::Retry }
     }
 
     /// Does the next step on the disk. Returns the patch of the metadata that follows from it.
-    async fn change_folder(&mut self, object: &Object, volume: &Value) -> io::Result<Option<Value>> {
+    async fn change_folder(&self, object: &Object, volume: &Value) -> io::Result<Option<Value>> {
         let (metadata, tail) = (object.metadata(), Path::new(VOLUMES).join(&*object.key().name));
         let has = |finalizer: &str| metadata.finalizers.iter().any(|name| name == finalizer);
         let (is_going, uid) = (metadata.deletion_timestamp.is_some(), &metadata.uid);
@@ -144,11 +122,14 @@ impl Folders {
         Ok(Some(json!({"uid": uid, "annotations": {FOLDER: path}})))
     }
 
-    fn root(&mut self) -> io::Result<PathBuf> {
-        match (&self.directory, &mut self.temporary) {
+    fn root(&self) -> io::Result<PathBuf> {
+        match (&self.directory, self.temporary.get()) {
             (Some(directory), _) => std::path::absolute(directory),
             (None, Some(temporary)) => Ok(temporary.path().to_owned()),
-            (None, vacant) => Ok(vacant.insert(TempDir::with_prefix("coracle-volumes-")?).path().to_owned()),
+            (None, None) => {
+                let made = TempDir::with_prefix("coracle-volumes-")?;
+                Ok(self.temporary.get_or_init(|| made).path().to_owned())
+            }
         }
     }
 

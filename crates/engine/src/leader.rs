@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_api::events::{EventRecorder, EventType};
 use coracle_api::registry::Registry;
 use coracle_api::resources::EVENTS;
-use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo};
+use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo, scale_to_zero};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Instant, Now, Rng, TokenBucket};
 use coracle_controllers::{
@@ -37,7 +37,7 @@ const SERVER: &str = "system:apiserver";
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER_MANAGER: &str = "kube-scheduler";
 const SERVER_MANAGER: &str = "kube-apiserver";
-/// The one controller whose writes have its own name.
+/// The one controller of Kubernetes whose writes have its own name.
 const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 
 /// The most requests that the leader has in flight. Further decisions wait for a later step.
@@ -434,6 +434,7 @@ fn manager_of(user: &str) -> &'static str {
         SCHEDULER => SCHEDULER_MANAGER,
         SERVER | "crd-naming-controller" | "crd-finalizer" => SERVER_MANAGER,
         ROLE_AGGREGATION => ROLE_AGGREGATION,
+        scale_to_zero::COMPONENT => scale_to_zero::COMPONENT,
         _ => MANAGER,
     }
 }

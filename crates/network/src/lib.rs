@@ -4,7 +4,7 @@
 //! (`ingress`), the cluster's DNS ([`dns`]), the host's network (`host_network`) and clients of the API server ([`tunnel`]) use it. All
 //! of them work over one [`DataPlane`].
 //!
-//! This crate reads the state in views and writes only status, Events and the replicas of [`scale_to_zero`], through the API. It does not know consensus, the API
+//! This crate reads the state in views and writes only status and Events, through the API. It does not know consensus, the API
 //! server's handlers or how members talk to each other: the driver gives it [`Pods`] and [`Api`].
 //!
 //! The feature `edge` (default) adds the servers of machine ports, Ingresses and DNS, and the host's network.
@@ -38,3 +38,4 @@ pub mod tunnel;
 pub use ending::Ending;
 pub use plane::{Api, DataPlane, Opens, Pods, Responding};
 pub use range::Range;
+pub use reporter::Reporter;

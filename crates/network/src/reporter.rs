@@ -11,7 +11,7 @@ use crate::DataPlane;
 
 /// Writes the Events of one part.
 #[derive(Debug)]
-pub(crate) struct Reporter {
+pub struct Reporter {
     plane: Arc<DataPlane>,
     component: &'static str,
     recorder: EventRecorder,
@@ -20,13 +20,13 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     /// A reporter by the name that its events show.
-    pub(crate) fn new(plane: &Arc<DataPlane>, component: &'static str) -> Self {
+    pub fn new(plane: &Arc<DataPlane>, component: &'static str) -> Self {
         let (plane, rng) = (Arc::clone(plane), plane.api.fork_rng());
         Self { plane, component, recorder: EventRecorder::default(), rng }
     }
 
     /// Writes an Event, and drops it on failure.
-    pub(crate) async fn report(&mut self, record: &EventRecord) {
+    pub async fn report(&mut self, record: &EventRecord) {
         let now = self.plane.api.now();
         let write = self.recorder.record(self.component, None, record, now, &mut self.rng);
         let (events, user) = (&EVENTS.resource, UserInfo::controller(self.component));

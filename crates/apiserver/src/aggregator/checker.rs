@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_api::aggregation::{LOCAL_MESSAGE, LOCAL_REASON};
 use coracle_api::json::{items, text};
 use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES};
-use coracle_api::{Endpoint, Method, ObjectKey, Request, Response, Revision, UserInfo};
+use coracle_api::{Endpoint, Method, ObjectKey, Request, Response, UserInfo};
 use coracle_base::{Instant, Now};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -24,8 +24,6 @@ const PERIOD: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(100);
 /// How many failures in a row make an available server unavailable.
 const FAILURES_MAX: u32 = 3;
-/// How many servers are asked at one time.
-const PROBES_MAX: usize = 32;
 
 /// A GET of a version's discovery document. After a success the driver also asks for [`Probe::OPENAPI`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,8 +56,8 @@ type Finding = (&'static str, String);
 #[derive(Debug)]
 struct Watched {
     backend: Backend,
-    /// When the server is asked next; `None` while it is being asked.
-    due: Option<Instant>,
+    /// When the server is asked next.
+    due: Instant,
     failures: u32,
     finding: Option<Finding>,
 }
@@ -70,56 +68,40 @@ pub struct Checker {
     options: Arc<ServerOptions>,
     /// The APIServices whose Service has an endpoint, by name.
     watched: BTreeMap<String, Watched>,
-    probing: usize,
-    has_writes: bool,
 }
 
 impl Checker {
     /// A checker that keeps the discovery documents in `options`.
     pub fn new(options: Arc<ServerOptions>) -> Self {
-        Self { options, watched: BTreeMap::new(), probing: 0, has_writes: false }
+        Self { options, watched: BTreeMap::new() }
     }
 
-    /// The driver steps again when this has moved.
-    pub fn last_change(view: &View) -> Revision {
-        let own = view.last_change(&API_SERVICES);
-        if view.count(&API_SERVICES, None) == 0 {
-            return own;
-        }
-        own.max(view.last_change(&SERVICES)).max(view.last_change(&ENDPOINT_SLICES))
+    /// The time until the next probe of an APIService; `None` while its Service leads nowhere.
+    pub fn rest(&self, name: &str, now: Now) -> Option<Duration> {
+        Some(self.watched.get(name)?.due.saturating_since(now.mono))
     }
 
-    /// The driver steps again after this time, and after each answer.
-    pub fn rest(&self, now: Now) -> Option<Duration> {
-        let due = self.watched.values().filter_map(|watched| watched.due).min().filter(|_| self.probing < PROBES_MAX);
-        due.map(|due| due.saturating_since(now.mono)).or(self.has_writes.then_some(PERIOD))
-    }
-
-    /// The probes to start, and the requests that bring conditions up to date. Only the leader makes the requests.
-    pub fn step(&mut self, view: &View, now: Now) -> (Vec<Probe>, Vec<Request>) {
-        let (mut probes, mut writes, mut before) = (Vec::new(), Vec::new(), std::mem::take(&mut self.watched));
-        for service in ApiService::all(view) {
-            let finding = match service.backend.as_ref().map(|backend| (backend, unreachable(view, &backend.endpoint)))
-            {
-                None => Some((LOCAL_REASON, LOCAL_MESSAGE.to_owned())),
-                Some((_, Some(finding))) => Some(finding),
-                Some((backend, None)) => {
-                    let known = before.remove(&service.name).filter(|known| known.backend == *backend);
-                    let new = || Watched { backend: backend.clone(), due: Some(now.mono), failures: 0, finding: None };
-                    let watched = self.watched.entry(service.name.clone()).or_insert(known.unwrap_or_else(new));
-                    if watched.due.take_if(|due| *due <= now.mono && self.probing < PROBES_MAX).is_some() {
-                        self.probing += 1;
-                        let path = format!("/apis/{}/{}", service.group, service.version);
-                        probes.push(Probe { name: service.name.clone(), backend: backend.clone(), path });
-                    }
-                    watched.finding.clone()
-                }
+    /// The probe that is due for an APIService, and the request that updates its condition. Only the leader makes the request.
+    ///
+    /// The driver steps again after the probe, after [`Self::rest`], and after a change of the object or of its Service.
+    pub fn step(&mut self, view: &View, name: &str, now: Now) -> (Option<Probe>, Option<Request>) {
+        let (known, mut probe) = (self.watched.remove(name), None);
+        let write = view.typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", name)).and_then(|service| {
+            let Some(backend) = &service.backend else {
+                return write(view, &service, (LOCAL_REASON, LOCAL_MESSAGE.to_owned()), now);
             };
-            writes.extend(finding.and_then(|finding| write(view, &service, finding, now)));
-        }
+            let finding = unreachable(view, &backend.endpoint).or_else(|| {
+                let new = || Watched { backend: backend.clone(), due: now.mono, failures: 0, finding: None };
+                let known = known.filter(|known| known.backend == *backend).unwrap_or_else(new);
+                let watched = self.watched.entry(name.to_owned()).or_insert(known);
+                let path = format!("/apis/{}/{}", service.group, service.version);
+                probe = (watched.due <= now.mono).then(|| Probe { name: name.into(), backend: backend.clone(), path });
+                watched.finding.clone()
+            });
+            write(view, &service, finding?, now)
+        });
         self.options.documents.retain(|name| self.watched.contains_key(name));
-        self.has_writes = !writes.is_empty();
-        (probes, writes)
+        (probe, write)
     }
 
     /// Takes the answer to [`Probe::OPENAPI`]. A server without OpenAPI is available all the same.
@@ -129,9 +111,8 @@ impl Checker {
         }
     }
 
-    /// Takes the outcome of a probe. The driver gives one for each probe.
+    /// Takes the outcome of a probe.
     pub fn answered(&mut self, probe: &Probe, outcome: WebhookOutcome, now: Now) {
-        self.probing -= 1;
         let Some(watched) = self.watched.get_mut(&probe.name).filter(|watched| watched.backend == probe.backend) else {
             return;
         };
@@ -140,13 +121,13 @@ impl Checker {
             Ok(response) if response.is_success() => {
                 self.options.documents.insert(&probe.name, &response.value());
                 watched.finding = Some(("Passed", "all checks passed".into()));
-                (watched.failures, watched.due) = (0, Some(now.mono + PERIOD));
+                (watched.failures, watched.due) = (0, now.mono + PERIOD);
                 return;
             }
             Ok(response) => format!("bad status from {url}: {}", response.status),
             Err(why) => format!("Get {url:?}: {why}"),
         };
-        watched.due = Some(now.mono + PERIOD.min(RETRY.saturating_mul(2_u32.saturating_pow(watched.failures))));
+        watched.due = now.mono + PERIOD.min(RETRY.saturating_mul(2_u32.saturating_pow(watched.failures)));
         watched.failures = watched.failures.saturating_add(1);
         if watched.failures >= FAILURES_MAX {
             watched.finding = Some(("FailedDiscoveryCheck", format!("failing or missing response from {url}: {why}")));

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use coracle_api::aggregation::CONTENT_REMAINING;
 use coracle_api::json::{items, text};
-use coracle_api::resources::{API_SERVICES, NAMESPACES};
-use coracle_api::{Metadata, Method, Object, OwnerReference, Request, Resource, Response, Revision, Uid, UserInfo};
+use coracle_api::resources::NAMESPACES;
+use coracle_api::{Metadata, Method, Object, OwnerReference, Request, Resource, Response, Uid, UserInfo};
 use coracle_base::Timestamp;
 use coracle_kinds::validation::name::path_segment_name;
 use coracle_store::View;
@@ -147,11 +147,6 @@ impl Sweep {
     /// The driver rests at least this long between two sweeps.
     pub const PAUSE: Duration = Duration::from_secs(1);
     const PERIOD: Duration = Duration::from_secs(30);
-
-    /// The driver sweeps again when this has moved.
-    pub fn last_change(view: &View) -> Revision {
-        view.last_change(&API_SERVICES).max(view.last_change(&NAMESPACES))
-    }
 
     /// `None` where no aggregated server may store objects.
     pub fn new(options: &ServerOptions, view: View, now: Timestamp) -> Option<Self> {

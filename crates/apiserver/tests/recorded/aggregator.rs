@@ -3,6 +3,7 @@
 mod sweeps;
 
 use coracle_api::Method::{Delete, Get, Post};
+use coracle_api::resources::API_SERVICES;
 use coracle_api::{Request, Response, UserInfo};
 use coracle_apiserver::aggregator::Checker;
 use coracle_apiserver::{TunnelSpec, WebhookOutcome};
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 use crate::harness::{Reply, Server, names, request};
 
 const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const SEA: &str = "v1.sea.example.com";
 const FISH: &str = "/apis/sea.example.com/v1/namespaces/default/fish";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
@@ -38,14 +40,17 @@ fn document() -> Response {
 
 /// Drives one round of the checker, and returns the reason of the first stored APIService.
 fn check(server: &mut Server, checker: &mut Checker, outcome: WebhookOutcome) -> Value {
-    server.advance(checker.rest(server.now).unwrap_or_default());
-    for probe in checker.step(&server.view(), server.now).0 {
-        checker.answered(&probe, outcome.clone(), server.now);
+    server.advance(checker.rest(SEA, server.now).unwrap_or_default());
+    let view = server.view();
+    for name in view.list(&API_SERVICES, None).map(|object| &object.key().name) {
+        if let Some(probe) = checker.step(&server.view(), name, server.now).0 {
+            checker.answered(&probe, outcome.clone(), server.now);
+        }
+        if let Some(write) = checker.step(&server.view(), name, server.now).1 {
+            assert_eq!(server.response(write).failure(), None);
+        }
+        assert_eq!(checker.step(&server.view(), name, server.now), (None, None));
     }
-    for write in checker.step(&server.view(), server.now).1 {
-        assert_eq!(server.response(write).failure(), None);
-    }
-    assert_eq!(checker.step(&server.view(), server.now), (vec![], vec![]));
     let stored = server.get(&format!("{SERVICES}?labelSelector=!kube-aggregator.kubernetes.io/automanaged"));
     stored["items"][0]["status"]["conditions"][0]["reason"].clone()
 }
@@ -68,7 +73,7 @@ fn the_versions_that_the_server_has_itself_are_listed_as_local() {
 fn availability_follows_the_service_and_the_answers_of_the_server() {
     let (mut server, mut checker) = sea();
     assert_eq!(check(&mut server, &mut checker, Ok(document())), "ServiceNotFound");
-    assert_eq!(checker.rest(server.now), None);
+    assert_eq!(checker.rest(SEA, server.now), None);
     let why = "service unavailable: APIService \"v1.sea.example.com\": service/sea in \"default\" is not present";
     assert_eq!(server.fails(Get, FISH, Value::Null), (503, why.into()));
     deploy(&mut server);
@@ -123,7 +128,7 @@ fn discovery_has_the_group_by_its_priority_and_its_resources_while_it_is_availab
 fn the_openapi_index_leads_to_the_document_of_a_server_that_has_one() {
     let (mut server, mut checker) = sea();
     deploy(&mut server);
-    let probe = checker.step(&server.view(), server.now).0.remove(0);
+    let probe = checker.step(&server.view(), SEA, server.now).0.unwrap();
     checker.answered(&probe, Ok(document()), server.now);
     check(&mut server, &mut checker, Ok(document()));
     let (name, entry) =

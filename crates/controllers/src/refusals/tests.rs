@@ -85,6 +85,8 @@ fn scenarios() -> Vec<(&'static str, String)> {
             {}
             deployment/web
             {} spec.metrics=[{{"type":"External","external":{{"metric":{{"name":"queue"}},"target":{{"averageValue":"1"}}}}}}]"#, hpa("big"), hpa("web"))),
+        ("scale-to-zero", r#"deployment/web metadata.annotations={"coracle.dev/scale-to-zero":"1m"}
+            service/web"#.into()),
     ]
 }
 
@@ -328,6 +330,11 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
             holds back event SuccessfulRescale
           status HorizontalPodAutoscaler/big: FailedUpdateStatus
           status HorizontalPodAutoscaler/web: FailedUpdateStatus
+        scale-to-zero
+          get Deployment/web: the log
+            holds back patch Deployment/web, event ScaledToZero
+          patch Deployment/web: FailedScaleToZero
+            holds back event ScaledToZero
     "#]].assert_eq(&table);
     assert_eq!(faults, [""; 0]);
 }

@@ -3,36 +3,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::Status;
-use coracle_api::resources::API_SERVICES;
+use coracle_api::resources::{API_SERVICES, NAMESPACES};
+use coracle_api::{ObjectKey, Status};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::aggregator::Sweep;
+use coracle_controllers::Watch;
+use futures_util::stream;
 
 use crate::process::{Answer, Process};
+use crate::reconciler::Requeue;
 
-/// Runs until the member stops. Without an APIService it has no timer.
+/// Runs until the member stops. It has one key, because one sweep covers all servers.
 pub(crate) async fn run(process: Arc<Process>) {
-    let (mut views, mut leads) = (process.views.clone(), process.standing.leads.clone());
-    let sweeping = async {
-        while leads.wait_for(|leads| *leads).await.is_ok() {
-            let seen = Sweep::last_change(&process.view());
-            let rest = Box::pin(sweep(&process)).await;
-            if rest.is_some() {
-                tokio::time::sleep(Sweep::PAUSE).await;
-            }
-            tokio::select! {
-                biased;
-                true = async { views.wait_for(|view| Sweep::last_change(view) != seen).await.is_ok() } => {}
-                () = tokio::time::sleep(rest.unwrap_or_default().saturating_sub(Sweep::PAUSE)), if rest.is_some() => {}
-                else => return,
-            }
-        }
+    let watches = [API_SERVICES, NAMESPACES].map(|on| Watch::of(on, |_, _| vec![ObjectKey::new(API_SERVICES, "", "")]));
+    let reconcile = |_| async {
+        let Some(rest) = sweep(&process).await else { return Requeue::OnChange };
+        tokio::time::sleep(Sweep::PAUSE).await;
+        Requeue::After(rest.saturating_sub(Sweep::PAUSE))
     };
-    process.shutdown.run_until_cancelled(sweeping).await;
+    process.reconciler().run(&watches, stream::empty(), reconcile).await;
 }
 
 /// Returns the time to the next sweep, where one is needed.
 async fn sweep(process: &Process) -> Option<Duration> {
+    if !*process.standing.leads.borrow() {
+        return None;
+    }
     // In the old view of a deposed leader, a namespace may be terminating that exists anew.
     if process.view().count(&API_SERVICES, None) > 0 && process.read().await.is_err() {
         return Some(Sweep::PAUSE);

@@ -1,10 +1,12 @@
-use coracle_api::ObjectKey;
+use std::time::Duration;
+
 use rcgen::{CertificateParams, DnType};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 
 use super::*;
+use crate::process::Process;
 use crate::{Cluster, tls};
 
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";

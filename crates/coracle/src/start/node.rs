@@ -16,7 +16,8 @@ use crate::{ClusterClock, Error};
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<(), Error> {
     let options = &site.settings;
     let sender = start_loop(site, member);
-    member.spawn("the signer of certificates", crate::signer::run(Arc::clone(&member.process)));
+    let authority = site.identity.authority.clone();
+    member.spawn("the signer of certificates", crate::signer::run(member.process.reconciler(), authority));
     if options.nodes.unwrap_or(usize::from(options.clock == ClusterClock::System)) > 0 {
         let joining = join(site, member, &sender).await?;
         let _ = sender.send(News::Join(Box::new(joining)));
