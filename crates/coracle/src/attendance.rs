@@ -120,14 +120,14 @@ impl Process {
 }
 
 /// The free bytes and all bytes of the file system that a folder is on.
-#[cfg(all(feature = "wasm", unix))]
+#[cfg(unix)]
 pub(crate) fn disk_space(folder: &Path) -> Option<(u64, u64)> {
     let found = rustix::fs::statvfs(folder).ok()?;
     Some((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
 }
 
 /// This build cannot ask the system.
-#[cfg(not(all(feature = "wasm", unix)))]
+#[cfg(not(unix))]
 pub(crate) fn disk_space(_folder: &Path) -> Option<(u64, u64)> {
     None
 }

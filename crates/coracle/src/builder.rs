@@ -281,7 +281,6 @@ impl ClusterBuilder {
     }
 
     /// Opens the node ports of Services on this address; without it, and without a listening address, they stay closed.
-    #[cfg(feature = "network")]
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.node_port_address = Some(address);
@@ -290,7 +289,6 @@ impl ClusterBuilder {
 
     /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 takes any free one ([`Cluster::dns_address`]). Pods have it without:
     /// WebAssembly pods in the process, containers at the address of the Service `kube-dns`.
-    #[cfg(feature = "network")]
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.dns_address = Some(address);
@@ -298,7 +296,6 @@ impl ClusterBuilder {
     }
 
     /// Adds a resolver for names outside the cluster. Such resolvers replace the machine's own.
-    #[cfg(feature = "network")]
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
         self.dns_upstreams.push(resolver);
@@ -308,7 +305,6 @@ impl ClusterBuilder {
     /// Routes this machine and its containers to the addresses of Services and pods. That needs Linux, and root or a helper
     /// (`host_network_helper`). The cluster installs one nftables table and two routes, and removes them when it stops. Only one process of a
     /// machine can do so. The node condition `coracle.dev/HostNetwork` shows the state.
-    #[cfg(feature = "network")]
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.host_network = true;
@@ -316,7 +312,6 @@ impl ClusterBuilder {
     }
 
     /// Serves Ingresses over HTTP at this address, on every node, as soon as there is one.
-    #[cfg(feature = "network")]
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
         self.ingress_http = Some(address);
@@ -324,7 +319,6 @@ impl ClusterBuilder {
     }
 
     /// Serves Ingresses over HTTPS at this address, on every node, as soon as there is one.
-    #[cfg(feature = "network")]
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
         self.ingress_https = Some(address);

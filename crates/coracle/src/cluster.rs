@@ -203,13 +203,11 @@ impl Cluster {
     }
 
     /// The address that the cluster's DNS is served at, when [`ClusterBuilder::dns_address`] asked for one.
-    #[cfg(feature = "network")]
     pub fn dns_address(&self) -> Option<SocketAddr> {
         *self.dns_address.lock().expect(UNBROKEN)
     }
 
     /// Why this process cannot have the host's network ([`ClusterBuilder::host_network`]), as a sentence.
-    #[cfg(feature = "network")]
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
         return self.site.hands.missing();

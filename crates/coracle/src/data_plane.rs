@@ -19,11 +19,7 @@ use crate::node::Nodes;
 use crate::peers::Peers;
 use crate::process::{Process, stopping};
 
-#[cfg(feature = "network")]
 mod edge;
-
-#[cfg(feature = "network")]
-use edge::start as start_edge;
 
 /// The nodes of this process, and the members on other machines.
 #[derive(Debug)]
@@ -124,12 +120,7 @@ pub(crate) async fn idle_times(process: &Process) -> Response {
 pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
     let plane = Arc::clone(&member.process.data_plane);
     member.spawn("scale from zero", crate::scale_from_zero::run(member.process.reconciler(), plane));
-    start_edge(site, member).await
-}
-
-#[cfg(not(feature = "network"))]
-async fn start_edge(_site: &Site, _member: &mut Member) -> Result<Option<SocketAddr>, Error> {
-    Ok(None)
+    edge::start(site, member).await
 }
 
 /// Is the helper of another process of this program ([`crate::ClusterBuilder::host_network_helper`]): changes the host's network as the

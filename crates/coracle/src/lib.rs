@@ -38,9 +38,8 @@
 //!
 //! | feature | effect |
 //! | --- | --- |
-//! | `wasm` (default) | runs pods as WebAssembly; includes `network` |
+//! | `wasm` (default) | runs pods as WebAssembly |
 //! | `docker` | runs pods on Docker Engine; includes `wasm` |
-//! | `network` | serves the ports of Services, Ingresses and DNS, routes the host's network, and finds moved members by multicast DNS |
 //! | `client` | provides an in-process `kube::Client` |
 
 #![cfg_attr(not(feature = "wasm"), allow(dead_code, reason = "what runtimes ask of their host is there without them"))]

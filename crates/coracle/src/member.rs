@@ -15,9 +15,8 @@ use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions};
 use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Turns};
-#[cfg(feature = "network")]
 use coracle_network::dns::Upstream;
-#[cfg(all(feature = "network", target_os = "linux"))]
+#[cfg(target_os = "linux")]
 use coracle_network::host_network::Hands;
 use coracle_network::scale_to_zero::Scaler;
 use coracle_network::services::OpenPorts;
@@ -68,7 +67,7 @@ const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 /// The parts that the members of a process share.
 pub(crate) struct Site {
     /// The process or helper that changes the host's network for them.
-    #[cfg(all(feature = "network", target_os = "linux"))]
+    #[cfg(target_os = "linux")]
     pub(crate) hands: Arc<Hands>,
     pub(crate) settings: ClusterBuilder,
     pub(crate) identity: Arc<Identity>,
@@ -259,7 +258,6 @@ impl Member {
                 addresses: Addresses::default(),
                 traffic: Arc::clone(&site.traffic),
                 scaler: Scaler::default(),
-                #[cfg(feature = "network")]
                 upstream: Upstream::new(site.settings.dns_upstreams.clone(), service_range),
                 shutdown: shutdown.clone(),
             }),

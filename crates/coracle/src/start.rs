@@ -10,7 +10,7 @@ use coracle_api::resources::{NAMESPACES, SERVICES};
 use coracle_base::{Rng, Timestamp};
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::MemberRecord;
-#[cfg(all(feature = "network", target_os = "linux"))]
+#[cfg(target_os = "linux")]
 use coracle_network::host_network::Hands;
 use coracle_raft::MemberId;
 use coracle_store::View;
@@ -90,7 +90,7 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         };
         let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
         let addresses = listeners.iter().map(|(id, (_, address))| (*id, *address)).collect();
-        #[cfg(all(feature = "network", target_os = "linux"))]
+        #[cfg(target_os = "linux")]
         let hands = {
             #[cfg(feature = "docker")]
             let helpers = docker::helpers(&options, &identity);
@@ -100,7 +100,7 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         };
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         let site = Arc::new(Site {
-            #[cfg(all(feature = "network", target_os = "linux"))]
+            #[cfg(target_os = "linux")]
             hands,
             settings: options,
             identity: Arc::new(identity),

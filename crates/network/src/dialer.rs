@@ -338,7 +338,6 @@ async fn reach<T>(
     if is_api && endpoints::service_port(&plane.view(), &to.service, Some(&to.port.to_string())).is_some() {
         return api_server(plane).await.map(Reached::Open);
     }
-    #[cfg(feature = "edge")]
     if to.service == dns::service() && to.port == dns::PORT {
         return Ok(Reached::Open(dns::connect(plane)));
     }

@@ -7,23 +7,16 @@ use std::net::IpAddr;
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICES;
 
-#[cfg(feature = "edge")]
 mod answer;
-#[cfg(feature = "edge")]
 mod message;
 pub(crate) mod names;
-#[cfg(feature = "edge")]
 mod server;
-#[cfg(feature = "edge")]
 mod upstream;
-#[cfg(feature = "edge")]
 mod zone;
 
-#[cfg(feature = "edge")]
 pub(crate) use answer::connect;
-#[cfg(all(feature = "edge", target_os = "linux"))]
+#[cfg(target_os = "linux")]
 pub(crate) use {answer::answer, message::Transport, server::serve_datagrams};
-#[cfg(feature = "edge")]
 pub use {server::Server, upstream::Upstream};
 
 /// The Service by which pods find the DNS.

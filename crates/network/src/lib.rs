@@ -6,13 +6,6 @@
 //!
 //! This crate reads the state in views and writes only status and Events, through the API. It does not know consensus, the API
 //! server's handlers or how members talk to each other: the driver gives it [`Pods`] and [`Api`].
-//!
-//! The feature `edge` (default) adds the servers of machine ports, Ingresses and DNS, and the host's network.
-
-#![cfg_attr(
-    not(feature = "edge"),
-    allow(dead_code, unused_imports, reason = "the dialer keeps the parts that the edge uses")
-)]
 
 pub mod accept;
 pub mod carry;
@@ -20,9 +13,8 @@ pub mod dialer;
 pub mod dns;
 mod ending;
 pub mod extension;
-#[cfg(all(feature = "edge", target_os = "linux"))]
+#[cfg(target_os = "linux")]
 pub mod host_network;
-#[cfg(feature = "edge")]
 pub mod ingress;
 mod plane;
 mod range;

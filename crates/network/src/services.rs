@@ -39,7 +39,6 @@ const COMPONENT: &str = "coracle-node-ports";
 const PORTS_MAX: usize = 8_192;
 
 /// Opens the ports of Services on an address of this machine, and serves them until the member stops.
-#[cfg(feature = "edge")]
 pub fn serve(plane: Arc<DataPlane>, address: IpAddr, opens: Opens, open: Arc<OpenPorts>) -> BoxFuture<'static, ()> {
     Box::pin(Ports::new(plane, address, opens, open).run())
 }
@@ -82,7 +81,7 @@ struct Slot {
 
 /// How many ports services get. Each is an open file, and the log and the API need most of the process's files.
 fn room() -> usize {
-    #[cfg(all(feature = "edge", unix))]
+    #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
         return (files / 4).min(PORTS_MAX as u64) as usize;
     }

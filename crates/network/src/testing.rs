@@ -93,7 +93,6 @@ pub(crate) fn plane(view: View, pods: impl Pods + 'static, api_address: Option<S
         addresses: crate::dialer::Addresses::default(),
         traffic: Arc::default(),
         scaler: crate::scale_to_zero::Scaler::default(),
-        #[cfg(feature = "edge")]
         upstream: crate::dns::Upstream::new(Vec::new(), range(43)),
         shutdown: tokio_util::sync::CancellationToken::new(),
     })

@@ -1,4 +1,4 @@
-//! Starts the parts of the feature `network`: ports of Services, Ingresses, the host's network and the DNS.
+//! Starts the servers that clients outside the process reach: ports of Services, Ingresses, the host's network and the DNS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -58,9 +58,9 @@ pub(crate) struct Doors {
 
 /// Accepts connections until the cluster stops.
 pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: Doors, router: axum::Router) {
-    #[cfg(all(feature = "wasm", unix))]
+    #[cfg(unix)]
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(all(feature = "wasm", unix)))]
+    #[cfg(not(unix))]
     let descriptors = None;
     let connections = Connections::new(process.access.requests.limits(), descriptors);
     loop {

@@ -2,7 +2,7 @@
 //!
 //! While a connection to a member is missing, this member asks in three ways. It uses multicast DNS on the local network (RFC 6762, RFC 6763),
 //! the machine's resolver, and the members that it reaches. Every address that comes back is a hint: a connection counts only when the other side
-//! shows the certificate of the missing member. Multicast DNS needs the feature `network`.
+//! shows the certificate of the missing member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use tokio::time::sleep;
 
 use super::Network;
 
-#[cfg(feature = "network")]
 mod multicast;
 
 /// How often a member looks whether it misses another one.
@@ -27,10 +26,7 @@ const ASKED_MAX: usize = 3;
 /// Searches for missing members until this member stops. `listening` is the address that this member listens at: a member that listens on
 /// loopback is not announced. `named` is the address of any member, `HOST:PORT`, where a user names one.
 pub(crate) async fn search(network: Arc<Network>, cluster: String, listening: SocketAddr, named: Option<String>) {
-    #[cfg(feature = "network")]
     let by_multicast = multicast::search(&network, &cluster, listening);
-    #[cfg(not(feature = "network"))]
-    let by_multicast = std::future::ready((cluster, listening));
     let searching = async {
         tokio::join!(by_multicast, by_name(&network), by_asking(&network), at_address(&network, named),);
     };

@@ -52,7 +52,6 @@ async fn a_data_directory_belongs_to_one_cluster_at_a_time() {
     without_nodes().data_dir(directory.path()).start().await.unwrap().shutdown().await;
 }
 
-#[cfg(feature = "network")]
 #[tokio::test]
 async fn a_failed_start_gives_the_data_directory_back() {
     let directory = tempfile::tempdir().unwrap();

@@ -40,7 +40,6 @@ async fn dial_endpoint(
     source: Option<SocketAddr>,
 ) -> Result<(ByteStream, Option<Endpoint>), OpenError> {
     // Over a stream questions and answers are framed as datagrams are.
-    #[cfg(feature = "edge")]
     if to.service == dns::service() && to.port == dns::PORT {
         return Ok((dns::connect(plane), None));
     }
