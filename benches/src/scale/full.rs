@@ -60,7 +60,7 @@ async fn death(report: &mut Report, cluster: &Cluster, fleet: &Fleet) -> anyhow:
     let node = one["items"][0]["spec"]["nodeName"].as_str().context("a Ready pod has a node")?;
     progress(&format!("node {node} falls silent"));
     let began = Instant::now();
-    let silence = json!({"metadata": {"annotations": {(coracle_node::fake::ANNOTATION): null}}});
+    let silence = json!({"metadata": {"annotations": {(coracle_runtime::FAKE_NODE_ANNOTATION): null}}});
     patch(cluster, format!("/api/v1/nodes/{node}"), &silence).await?;
     // The store has an index of this field. The Deployment reports the loss of the pods during the toleration.
     let selector = format!("spec.nodeName={node},metadata.namespace!=default");

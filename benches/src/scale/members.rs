@@ -19,7 +19,7 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     let mut connection = fleet.api.connect().await?;
     for number in 0..nodes {
         let metadata =
-            json!({"name": format!("fake-{number}"), "annotations": {(coracle_node::fake::ANNOTATION): "fake"}});
+            json!({"name": format!("fake-{number}"), "annotations": {(coracle_runtime::FAKE_NODE_ANNOTATION): "fake"}});
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata});
         connection.bytes("POST", "/api/v1/nodes", &node).await?;
     }

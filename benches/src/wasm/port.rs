@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, ensure};
 use coracle::api::Uid;
-use coracle_node::runtime::{
+use coracle_runtime::{
     Connecting, ContainerId, ContainerSpec, Destination, LogStream, OpenError, Resolving, Runtime as _, RuntimeCommand,
     RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox,
 };

@@ -667,8 +667,8 @@ impl From<Status> for Error {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use coracle_node::runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec};
     use coracle_node::{NodeAgent, NodeConfig};
+    use coracle_runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec};
 
     use super::*;
     use crate::ClusterClock;

@@ -10,7 +10,7 @@ use coracle_base::{Now, Rng};
 use coracle_network::dialer::PodPort;
 use coracle_network::traffic::ServiceTraffic;
 use coracle_network::{Api, Pods, Range, Responding};
-use coracle_node::runtime::{Connecting, Runtime};
+use coracle_runtime::{Connecting, Runtime};
 
 use crate::Error;
 use crate::clock::Clock;

@@ -61,8 +61,8 @@ mod wasm {
 
     use bytes::Bytes;
     use coracle_images::Registries;
-    use coracle_node::canonical_image_name;
-    use coracle_node::runtime::RuntimeHost;
+    use coracle_runtime::RuntimeHost;
+    use coracle_runtime::canonical_image_name;
     use coracle_runtime_wasm::{NodeMemory, Placement, WasmOptions, WasmRuntime};
     use futures_util::Stream;
     use sha2::{Digest as _, Sha256};

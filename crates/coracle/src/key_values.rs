@@ -1,6 +1,6 @@
 //! Guests' key-value store: their calls, answered from the newest view or written through the log.
 //!
-//! The engine decides each call's effect (`coracle_engine::Bucket`). Reads wait until the view has every acknowledged write. Writes state their
+//! `coracle_key_value::Bucket` decides each call's effect. Reads wait until the view has every acknowledged write. Writes state their
 //! assumptions as preconditions. The writes of a ServiceAccount take turns and have a rate limit, so guests cannot monopolize the log.
 
 use std::collections::BTreeMap;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use coracle_api::{Status, Uid};
 use coracle_apiserver::ServerOptions;
-use coracle_engine::{Bucket, Prepared, Rows};
-use coracle_node::runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_key_value::{Bucket, Prepared, Rows};
+use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use coracle_store::{Refused, Transaction, View};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
-use coracle_node::runtime::{ContainerId, LogStream};
+use coracle_runtime::{ContainerId, LogStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

@@ -7,15 +7,15 @@ use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use coracle_api::events::{EventRecord, EventRecorder, EventType};
+use coracle_api::events::EventRecorder;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::settings::{ClusterSettings, SETTINGS};
 use coracle_api::{Fields, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, WatchEvent};
 use coracle_base::{DelayQueue, Instant, Rng};
 use coracle_engine::NodeFeed;
 use coracle_node::fake::Script;
-use coracle_node::runtime::{Runtime, RuntimeEvent};
 use coracle_node::{Capacity, Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId};
+use coracle_runtime::{Runtime, RuntimeEvent};
 use coracle_store::View;
 use tokio::sync::mpsc;
 
@@ -586,7 +586,6 @@ impl NodeLoop {
                 },
                 Output::Checkpoint(checkpoint) => save(seat.keeper.clone(), &self.sender, node, checkpoint),
                 Output::Event(record) => {
-                    let record = event_record(record);
                     if self.event_budget.allows(record.event_type, now.mono)
                         && let Some(write) = self.recorder.record("kubelet", Some(node), &record, now, &mut self.rng)
                     {
@@ -645,7 +644,7 @@ fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
 
 fn is_marked_fake(node: &Object) -> bool {
     const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
-    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_node::fake::ANNOTATION] == "fake"
+    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
 }
 
 /// The configuration of a Node that is marked as fake; `None` for any other.
@@ -694,20 +693,6 @@ fn send(process: &Arc<Process>, news: &mpsc::UnboundedSender<News>, node: &str, 
         let response = process.respond(request).await;
         let _ = news.send(News::Answer(node, id, response));
     });
-}
-
-fn event_record(record: coracle_node::EventRecord) -> EventRecord {
-    EventRecord {
-        regarding: record.regarding,
-        uid: record.uid,
-        field_path: record.field_path,
-        event_type: match record.event_type {
-            coracle_node::EventType::Normal => EventType::Normal,
-            coracle_node::EventType::Warning => EventType::Warning,
-        },
-        reason: record.reason,
-        message: record.message,
-    }
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle_node::runtime::Login;
-use coracle_node::{Keyring, canonical_image_name};
+use coracle_node::Keyring;
+use coracle_runtime::{Login, canonical_image_name};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_apiserver::{ContainerRates, NodeUsage, Rates};
 use coracle_base::Now;
 use coracle_node::Heartbeat;
-use coracle_node::runtime::Usage;
+use coracle_runtime::Usage;
 
 use crate::system::{self, Memory};
 

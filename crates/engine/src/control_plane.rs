@@ -18,7 +18,7 @@ use coracle_store::{Entry, Store, StoreOptions, View};
 use crate::autopilot::{self, Autopilot, AutopilotOptions};
 use crate::feature_level::Levels;
 use crate::forward::{Accepted, Forwards};
-use crate::key_values::Removal;
+use crate::key_value_gc::Removal;
 use crate::leader::Leader;
 use crate::members::{MEMBERS, MemberRecord, Wants};
 use crate::reserve::Reserve;

@@ -1,6 +1,6 @@
 //! The answers to commands about a pod or a container that the runtime does not have.
 
-use coracle_node::runtime::{ContainerError, ContainerId, Exit, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeCommand, RuntimeEvent};
 
 use crate::exit;
 

@@ -6,7 +6,7 @@
 
 use std::fmt::Write as _;
 
-use coracle_node::runtime::Exit;
+use coracle_runtime::Exit;
 use wasmtime::Trap;
 
 use crate::memory::MemoryExceeded;

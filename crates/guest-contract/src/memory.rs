@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use coracle_node::runtime::{Limits, check_memory_limit};
+use coracle_runtime::{Limits, check_memory_limit};
 use wasmtime::ResourceLimiter;
 
 pub use self::node::NodeMemory;

@@ -1,6 +1,6 @@
 //! The arguments and the environment of a container's program.
 
-use coracle_node::runtime::{ContainerSpec, Sandbox};
+use coracle_runtime::{ContainerSpec, Sandbox};
 
 /// The variable that names the type of a terminal, and the type that the terminals of guests have.
 const TERM: (&str, &str) = ("TERM", "xterm");
@@ -63,7 +63,7 @@ pub fn name_terminal(env: &mut Vec<(String, String)>) {
 
 #[cfg(test)]
 mod tests {
-    use coracle_node::runtime::{ContainerId, RuntimeKind};
+    use coracle_runtime::{ContainerId, RuntimeKind};
 
     use super::*;
 

@@ -17,7 +17,7 @@ use std::fmt;
 use std::sync::Once;
 use std::time::Duration;
 
-use coracle_node::runtime::Login;
+use coracle_runtime::Login;
 use oci_client::client::{Certificate, CertificateEncoding, ClientConfig, ClientProtocol};
 use oci_client::secrets::RegistryAuth;
 use oci_client::{Client, Reference};
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     fn reference(name: &str) -> Reference {
-        coracle_node::canonical_image_name(name).unwrap().parse().unwrap()
+        coracle_runtime::canonical_image_name(name).unwrap().parse().unwrap()
     }
 
     fn places(registries: &Registries, name: &str) -> Vec<String> {

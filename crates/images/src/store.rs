@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_node::{canonical_image_name, image_id};
+use coracle_runtime::{canonical_image_name, image_id};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
-use coracle_node::runtime::{ByteStream, Destination, OpenError, Runtime, StreamSpec};
+use coracle_runtime::{ByteStream, Destination, OpenError, Runtime, StreamSpec};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -255,7 +255,7 @@ fn service_stream(plane: &Arc<DataPlane>, to: ServicePort, first: ByteStream) ->
             let plane = plane.ok_or_else(|| OpenError("the cluster has stopped".into()))?;
             connect(&plane, &to).await
         };
-        Box::pin(dialing) as coracle_node::runtime::Connecting
+        Box::pin(dialing) as coracle_runtime::Connecting
     };
     Box::pin(ServiceStream::new(first, Box::new(redial)))
 }
@@ -298,9 +298,9 @@ fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, Stre
 
 /// The error for a node without a runtime in this process. A fake node is Ready, so the error must name the cause.
 fn no_runtime(view: &View, node: &str) -> OpenError {
-    let is_fake = view
-        .object(&ObjectKey::new(NODES, "", node))
-        .is_some_and(|object| object.value(None)["metadata"]["annotations"][coracle_node::fake::ANNOTATION] == "fake");
+    let is_fake = view.object(&ObjectKey::new(NODES, "", node)).is_some_and(|object| {
+        object.value(None)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
+    });
     OpenError(if is_fake {
         format!("the pod is not reachable: node {node:?} is fake and runs no programs")
     } else {

@@ -11,7 +11,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use http::request::Parts;

@@ -246,7 +246,7 @@ fn addresses(view: &View) -> Vec<Value> {
     const MARKS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
     let nodes: Vec<Value> = view
         .list(&NODES, None)
-        .filter(|node| node.fields(MARKS)["metadata"]["annotations"][coracle_node::fake::ANNOTATION].is_null())
+        .filter(|node| node.fields(MARKS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION].is_null())
         .map(|node| node.value(None))
         .collect();
     let is_ready = |node: &&Value| {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use coracle_api::{Request, Response, Uid};
 use coracle_base::{Now, Rng};
-use coracle_node::runtime::{Connecting, Runtime};
+use coracle_runtime::{Connecting, Runtime};
 use coracle_store::View;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use coracle_api::resources::SERVICES;
 use coracle_api::{Object, ObjectKey, Uid};
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_io::{AsyncRead, AsyncWrite};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::runtime::RuntimeKind;
+use coracle_runtime::RuntimeKind;
 
 /// Allocates one half of a range: the upper for Wasm pods, the lower for containers. The least recently used address goes first, so a
 /// released address does not at once mean another pod.

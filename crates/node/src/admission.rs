@@ -9,11 +9,11 @@ use std::net::IpAddr;
 
 use coracle_api::selector::NodeTerm;
 use coracle_api::{Fields, Uid, pod};
+use coracle_runtime::HostPort;
 use serde_json::Value;
 
 use crate::pod_spec::PodView;
 use crate::pod_worker::host_ports;
-use crate::runtime::HostPort;
 use crate::{NodeConfig, Signal, reasons, size};
 
 /// Resources of this domain are settings of a pod's runtime, not something a node runs out of.

@@ -11,13 +11,13 @@ use std::time::Duration;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{GroupResource, Response, WatchEvent};
 use coracle_base::{Instant, Now, Rng};
+use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 
 use crate::address::Addresses;
 use crate::context::{Context, Purpose, Shared};
 use crate::image_gc::{ImageCollector, Listing};
 use crate::node_status::{self, NodeReport};
 use crate::objects::Objects;
-use crate::runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons};
 
 use eviction::Eviction;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use coracle_api::{GroupResource, Object, Uid};
 use coracle_base::Timestamp;
+use coracle_runtime::{ExistingContainer, RuntimeKind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::runtime::{ExistingContainer, RuntimeKind};
 use crate::{Termination, TokenCheckpoint, pod_spec};
 
 /// An object as the agent last saw it.

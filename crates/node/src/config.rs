@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coracle_runtime::{Resolver, RuntimeKind};
 use serde_json::Value;
 
-use crate::runtime::{Resolver, RuntimeKind};
 use crate::{EvictionThresholds, RuntimeFeature};
 
 /// How much a node has to give.

@@ -14,7 +14,12 @@ pub(crate) use spec::Spec;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::events::EventType;
 use coracle_base::{Backoff, Instant, Timestamp};
+use coracle_runtime::{
+    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
+    RuntimeCommand, RuntimeKind, Security, Terminal,
+};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -25,12 +30,8 @@ use crate::pod_spec::{PodView, Role};
 use crate::probe::{ProbeKind, Prober, Verdict};
 use crate::reasons;
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
-use crate::runtime::{
-    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
-    RuntimeCommand, RuntimeKind, Security, Terminal,
-};
 use crate::typed::{Container as ContainerSpecView, VolumeMount};
-use crate::{ContainerCheckpoint, EventType, security};
+use crate::{ContainerCheckpoint, security};
 
 /// The waits between tries to pull an image, and to create a container that could not be created.
 const RETRY_INITIAL: Duration = Duration::from_secs(10);
@@ -554,7 +555,7 @@ impl Container {
         };
         let falls_back = self.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
         let message = exit.message.filter(|message| !message.is_empty());
-        let message = message.filter(|message| !falls_back || message != crate::runtime::EXIT_STATUS_UNKNOWN);
+        let message = message.filter(|message| !falls_back || message != coracle_runtime::EXIT_STATUS_UNKNOWN);
         let message = message.or_else(|| exit.log_tail.filter(|tail| falls_back && exit.code != 0 && !tail.is_empty()));
         if let Some(before) = self.terminated.take() {
             self.last = Some(before);

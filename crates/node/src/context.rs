@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::events::{EventRecord, EventType};
 use coracle_api::{Request, Uid};
 use coracle_base::Now;
+use coracle_runtime::{ContainerId, Login, ProbeAction, ProbeId, PullId, PullPolicy, RuntimeCommand, RuntimeKind};
 
 use crate::address::Addresses;
 use crate::objects::Objects;
 use crate::pod_spec::PodView;
-use crate::runtime::{ContainerId, Login, ProbeAction, ProbeId, PullId, PullPolicy, RuntimeCommand, RuntimeKind};
-use crate::{EventRecord, EventType, NodeConfig, Output, RequestId};
+use crate::{NodeConfig, Output, RequestId};
 
 /// Which part of the agent waits for an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use coracle_runtime::{Login, canonical_image_name};
 use serde::Deserialize;
 
-use crate::canonical_image_name;
 use crate::context::Context;
 use crate::objects::Objects;
 use crate::pod_spec::PodView;
-use crate::runtime::Login;
 
 /// The two types of Secrets with passwords of registries, and the key that each has them under.
 const PULL_SECRETS: [(&str, &str); 2] =

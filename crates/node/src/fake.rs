@@ -12,19 +12,15 @@ use std::time::Duration;
 
 use coracle_api::{Object, Uid};
 use coracle_base::Now;
-
-use crate::pod_spec::ANNOTATIONS;
-use crate::runtime::{
+use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit, ImageError, ImageInfo, Login,
     ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage, VolumeSource,
     check_memory_limit,
 };
 
-use pretence::Load;
+use crate::pod_spec::ANNOTATIONS;
 
-/// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
-/// (the convention of kwok, <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
-pub const ANNOTATION: &str = "kwok.x-k8s.io/node";
+use pretence::Load;
 
 /// How containers of an image behave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

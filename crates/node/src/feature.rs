@@ -1,6 +1,6 @@
 //! The pod fields that need a feature of the runtime. Each field has a decision, so the node ignores none.
 //!
-//! Each [`crate::runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no system calls and no files but its
+//! Each [`coracle_runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no system calls and no files but its
 //! own. So every field that only removes rights holds by construction. The node refuses a field that needs a missing feature. The
 //! container then waits with `CreateContainerConfigError` and a message that names the field.
 //!
@@ -25,7 +25,7 @@
 //! | `hostname`, `hostnameOverride`, `subdomain`, `setHostnameAsFQDN`, `hostAliases` | honoured: in the sandbox, and where the node's driver finds names |
 //! | `lifecycle.stopSignal` | `SIGTERM` holds, others are refused: [`RuntimeFeature::StopSignals`] |
 //! | `restartPolicy` and `restartPolicyRules` of a container | honoured |
-//! | `resources` of the pod | honoured: [`crate::runtime::SharedLimits`] |
+//! | `resources` of the pod | honoured: [`coracle_runtime::SharedLimits`] |
 //! | `resourceClaims` | refused: [`RuntimeFeature::ResourceClaims`] |
 //! | `runtimeClassName` | honoured: a handler that the node does not have keeps the sandbox from being made |
 //! | `imagePullSecrets` | honoured: an image is asked for as these users, in order |

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_base::Instant;
+use coracle_runtime::{DiskUse, RuntimeCommand, StoredImage};
 
 use crate::Signal;
-use crate::runtime::{DiskUse, RuntimeCommand, StoredImage};
 
 /// The interval between checks of the disk.
 const INTERVAL: Duration = Duration::from_mins(5);

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::{GroupResource, Response, WatchEvent};
+use coracle_runtime::RuntimeEvent;
 use serde::{Deserialize, Serialize};
 
 use crate::Supplies;
-use crate::runtime::RuntimeEvent;
 
 /// Which of the agent's requests an answer belongs to; never used twice by one agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

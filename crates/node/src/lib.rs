@@ -1,11 +1,9 @@
 //! The node agent: pod workers, restart back-off, probes, status, volumes' contents.
 //!
-//! The agent decides, and a [`runtime::Runtime`] executes. The crate depends only on `base` and `api`, so an agent can run on
+//! The agent decides, and a [`coracle_runtime::Runtime`] executes. The crate depends only on `base`, `api` and `runtime`, so an agent can run on
 //! any machine. Wasm and Docker pods behave alike because they share it.
 //!
 //! [`NodeAgent`] is a pure machine: [`Input`] in, [`Output`]s out, time as an argument. It reads no clock and never waits.
-
-pub mod runtime;
 
 mod address;
 mod admission;
@@ -21,7 +19,6 @@ mod env;
 pub mod fake;
 mod feature;
 mod image_gc;
-mod image_name;
 mod input;
 mod node_status;
 mod objects;
@@ -45,9 +42,8 @@ pub use checkpoint::{Checkpoint, ContainerCheckpoint, ObjectCheckpoint, PodCheck
 pub use config::{Capacity, NodeConfig, RuntimeInfo};
 pub use credentials::Keyring;
 pub use feature::RuntimeFeature;
-pub use image_name::{canonical_image_name, image_id};
 pub use input::{Input, RequestId};
-pub use output::{EventRecord, EventType, Heartbeat, Output};
+pub use output::{Heartbeat, Output};
 pub use pod_worker::tokens::TokenCheckpoint;
 pub use pressure::{EvictionThresholds, Signal, Supplies, Supply};
 pub use restart::Termination;

@@ -5,16 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_api::events::{EventRecord, EventType};
 use coracle_api::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::resources::NODES;
 use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo};
 use coracle_base::{Backoff, Instant, Timestamp};
+use coracle_runtime::RuntimeKind;
 use serde_json::{Value, json};
 
 use crate::admission::is_extended;
 use crate::context::{Context, Purpose};
-use crate::runtime::RuntimeKind;
-use crate::{EventRecord, EventType, NodeConfig, Output, reasons};
+use crate::{NodeConfig, Output, reasons};
 
 /// The waits between tries to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);

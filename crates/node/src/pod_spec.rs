@@ -8,10 +8,10 @@ use std::time::Duration;
 use coracle_api::pod::{self, CONTAINER_LISTS};
 use coracle_api::resources::PODS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Quantity, Revision, Uid};
+use coracle_runtime::{Course, PodMetadata};
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;
-use crate::runtime::{Course, PodMetadata};
 use crate::typed::{Container, PodSpec};
 
 /// `terminationGracePeriodSeconds` where a pod names none.

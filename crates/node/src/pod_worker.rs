@@ -14,19 +14,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::events::EventType;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Timestamp};
+use coracle_runtime::{
+    ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId, ProbeResult, PullId,
+    RuntimeKind, StorageUse,
+};
 
 use crate::admission::Rejection;
 use crate::container::{Container, Spec, Step as ContainerStep, StopReason, from_status};
 use crate::context::Context;
 use crate::pod_spec::{PodView, Role, seconds, value_of};
 use crate::reasons;
-use crate::runtime::{
-    ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId, ProbeResult, PullId,
-    RuntimeKind, StorageUse,
-};
-use crate::{ContainerCheckpoint, EventType, PodCheckpoint, storage, volume};
+use crate::{ContainerCheckpoint, PodCheckpoint, storage, volume};
 
 use report::Report;
 use resize::Resize;

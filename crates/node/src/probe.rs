@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use coracle_base::Instant;
+use coracle_runtime::{ProbeAction, ProbeId, ProbeResult};
 
 use crate::pod_spec::seconds;
-use crate::runtime::{ProbeAction, ProbeId, ProbeResult};
 use crate::typed::{Container, HttpGetAction, IntOrString, Probe};
 
 /// Which of a container's probes.

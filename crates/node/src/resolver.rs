@@ -4,11 +4,11 @@
 
 use std::net::IpAddr;
 
+use coracle_runtime::{HostAlias, Resolver};
 use serde_json::Value;
 
 use crate::NodeConfig;
 use crate::pod_spec::PodView;
-use crate::runtime::{HostAlias, Resolver};
 
 /// The limit of libc's resolver; more are left out, as the kubelet does.
 const NAMESERVERS_MAX: usize = 3;

@@ -2,10 +2,10 @@
 //!
 //! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
 
+use coracle_runtime::{Profile, Security};
 use serde_json::Value;
 
 use crate::pod_spec::PodView;
-use crate::runtime::{Profile, Security};
 
 /// The rights of a container of a pod, both as JSON; `image_user` is its image's user (empty: root).
 ///

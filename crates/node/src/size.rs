@@ -4,10 +4,10 @@
 
 use coracle_api::Quantity;
 use coracle_api::pod::quantity;
+use coracle_runtime::{Limits, SharedLimits};
 use serde_json::Value;
 
 use crate::pod_spec::{PodView, Role};
-use crate::runtime::{Limits, SharedLimits};
 use crate::{NodeConfig, security};
 
 /// Two `resources` objects as the API has them, each null where it is absent.

@@ -4,6 +4,7 @@
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>.
 
 use coracle_base::Timestamp;
+use coracle_runtime::RuntimeKind;
 use serde_json::{Map, Value, json};
 
 use crate::NodeConfig;
@@ -13,7 +14,6 @@ use crate::pod_spec::{PodView, Role};
 use crate::pod_worker::Verdict;
 use crate::reasons;
 use crate::restart::Termination;
-use crate::runtime::RuntimeKind;
 use crate::typed::VolumeMount;
 
 const RESIZE_PENDING: &str = "PodResizePending";

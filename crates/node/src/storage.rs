@@ -3,9 +3,9 @@
 //! Texts and order are those of the kubelet's eviction manager. Logs do not count: they have a bound of their own.
 
 use coracle_api::Quantity;
+use coracle_runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
 
 use crate::pod_spec::{PodView, Role};
-use crate::runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
 use crate::typed::Container;
 
 const STORAGE: &str = "ephemeral-storage";

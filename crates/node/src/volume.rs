@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::{ObjectKey, Quantity};
+use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 
 use crate::budget::{self, Budget};
 use crate::credentials;
@@ -14,7 +15,6 @@ use crate::downward::Downward;
 use crate::objects::{Data, Objects};
 use crate::pod_spec::PodView;
 use crate::pod_worker::tokens::{self, Tokens};
-use crate::runtime::{PullPolicy, VolumeFile, VolumeSource};
 use crate::typed::{DownwardApiVolumeFile, KeyToPath, Volume, VolumeProjection};
 
 /// `defaultMode` where a volume names none.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_node::runtime::ProbeResult;
+use coracle_runtime::ProbeResult;
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http2;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_node::runtime::{ByteStream, ProbeResult};
+use coracle_runtime::{ByteStream, ProbeResult};
 use http::{HeaderName, HeaderValue, Request};
 use http_body_util::Empty;
 use hyper::client::conn::http1;

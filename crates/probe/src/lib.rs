@@ -9,7 +9,7 @@ mod http;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use coracle_node::runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
+use coracle_runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
 
 pub use self::http::secure;
 

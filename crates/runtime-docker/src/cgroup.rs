@@ -7,7 +7,7 @@ use std::process::Command;
 use std::{fs, io};
 
 use coracle_api::Uid;
-use coracle_node::runtime::{SharedLimits, check_memory_limit};
+use coracle_runtime::{SharedLimits, check_memory_limit};
 
 use crate::create::cpu_quota;
 

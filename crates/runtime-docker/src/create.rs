@@ -7,7 +7,7 @@ use bollard::models::{
     HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountType, MountVolumeOptions,
     NetworkingConfig, PortBinding,
 };
-use coracle_node::runtime::{ContainerSpec, Limits, Profile, Propagation, Sandbox, Security};
+use coracle_runtime::{ContainerSpec, Limits, Profile, Propagation, Sandbox, Security};
 use sha2::{Digest as _, Sha256};
 
 use crate::labels;
@@ -45,8 +45,7 @@ pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
 pub(crate) fn sandbox(options: &DockerOptions, sandbox: &Sandbox, protected: bool) -> ContainerCreateBody {
     let spaces = sandbox.namespaces;
     let ports = || sandbox.host_ports.iter().filter(|_| !spaces.host_network);
-    let key =
-        |port: &coracle_node::runtime::HostPort| format!("{}/{}", port.port, if port.udp { "udp" } else { "tcp" });
+    let key = |port: &coracle_runtime::HostPort| format!("{}/{}", port.port, if port.udp { "udp" } else { "tcp" });
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for port in ports() {
         let binding = PortBinding {
@@ -295,7 +294,7 @@ fn mount(mounted: Mounted) -> Mount {
 
 #[cfg(test)]
 mod tests {
-    use coracle_node::runtime::{ContainerId, RuntimeKind};
+    use coracle_runtime::{ContainerId, RuntimeKind};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::net::UdpSocket;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;

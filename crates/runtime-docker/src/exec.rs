@@ -6,7 +6,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::exec::StartExecResults;
 use bollard::models::ExecConfig;
-use coracle_node::runtime::{ContainerId, ProbeResult};
+use coracle_runtime::{ContainerId, ProbeResult};
 use futures_util::StreamExt as _;
 
 use crate::engine::sentence;

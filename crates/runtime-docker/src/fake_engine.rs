@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bollard::Docker;
 use coracle_api::Uid;
-use coracle_node::runtime::{
+use coracle_runtime::{
     Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::container::{AttachContainerResults, LogOutput};
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};

@@ -8,7 +8,7 @@ use bollard::errors::Error;
 use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions};
 use bytes::Bytes;
-use coracle_node::runtime::{FindingLogins, ImageError, ImageInfo, Login, PullPolicy, RuntimeKind};
+use coracle_runtime::{FindingLogins, ImageError, ImageInfo, Login, PullPolicy, RuntimeKind};
 use futures_util::StreamExt as _;
 
 use self::origin::Origin;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bollard::Docker;
 use bollard::query_parameters::InspectContainerOptions;
 use coracle_api::Uid;
-use coracle_node::runtime::Sandbox;
+use coracle_runtime::Sandbox;
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpSocket, TcpStream};
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{ContainerId, Sandbox};
+use coracle_runtime::{ContainerId, Sandbox};
 
 use crate::options::DockerOptions;
 use crate::owner::Owner;
@@ -120,7 +120,7 @@ pub(crate) fn volume_name(pod: &Uid, volume: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle_node::runtime::RuntimeKind;
+    use coracle_runtime::RuntimeKind;
 
     use super::*;
 

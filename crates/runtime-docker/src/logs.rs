@@ -11,7 +11,7 @@ use bollard::container::LogOutput;
 use bollard::errors::Error;
 use bollard::query_parameters::LogsOptionsBuilder;
 use coracle_base::Timestamp;
-use coracle_node::runtime::{ContainerId, LogStream};
+use coracle_runtime::{ContainerId, LogStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use crate::engine::{is_conflict, is_missing, pause};

@@ -11,7 +11,7 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, VolumeCreateRequest};
 use bollard::query_parameters::{CreateContainerOptions, InspectContainerOptions, StartContainerOptions};
-use coracle_node::runtime::{ContainerSpec, Sandbox};
+use coracle_runtime::{ContainerSpec, Sandbox};
 
 use crate::engine::{is_missing, sentence};
 use crate::shared::Shared;

@@ -12,7 +12,7 @@ use bollard::query_parameters::{
     RemoveVolumeOptions, StartContainerOptions,
 };
 use coracle_api::Uid;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent, Sandbox, VolumeSource,
 };
 use futures_util::future::join_all;

@@ -3,7 +3,7 @@
 use bollard::models::{ContainerUpdateBody, HostConfig};
 use bollard::query_parameters::InspectContainerOptions;
 use coracle_api::Uid;
-use coracle_node::runtime::{ContainerId, Limits, SharedLimits, check_memory_limit};
+use coracle_runtime::{ContainerId, Limits, SharedLimits, check_memory_limit};
 
 use crate::cgroup::PodCgroup;
 use crate::engine::sentence;

@@ -15,7 +15,7 @@ use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
-use coracle_node::runtime::{
+use coracle_runtime::{
     Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError, OpenError, Opening, ProbeAction,
     ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec,
     StorageUse, StreamSpec,
@@ -344,7 +344,7 @@ async fn probe(
 }
 
 /// A connection to a pod's address on the bridge.
-async fn connect(address: SocketAddr) -> Result<coracle_node::runtime::ByteStream, OpenError> {
+async fn connect(address: SocketAddr) -> Result<coracle_runtime::ByteStream, OpenError> {
     dialed(address, TcpStream::connect(address)).await
 }
 
@@ -352,7 +352,7 @@ async fn connect(address: SocketAddr) -> Result<coracle_node::runtime::ByteStrea
 async fn dialed(
     address: SocketAddr,
     connecting: impl Future<Output = std::io::Result<TcpStream>>,
-) -> Result<coracle_node::runtime::ByteStream, OpenError> {
+) -> Result<coracle_runtime::ByteStream, OpenError> {
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => {
             let _ = stream.set_nodelay(true);
@@ -481,7 +481,7 @@ impl Drop for DockerRuntime {
 mod tests {
     use std::sync::atomic::AtomicBool;
 
-    use coracle_node::runtime::Sandbox;
+    use coracle_runtime::Sandbox;
 
     use super::*;
     use crate::fake_engine::{FakeEngine, FakeHost};

@@ -9,7 +9,7 @@ use bollard::models::ExecConfig;
 use bollard::query_parameters::{
     AttachContainerOptionsBuilder, ResizeContainerTTYOptions, ResizeExecOptions, WaitContainerOptions,
 };
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteReader, ByteWriter, ContainerId, OpenError, Resize, Session, SessionExit, SessionKind, SessionSpec,
     TerminalSize,
 };

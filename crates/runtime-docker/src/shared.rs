@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
-use coracle_node::runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHost};
+use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHost};
 use tokio::sync::watch;
 
 use crate::engine::Engine;

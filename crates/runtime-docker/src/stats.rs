@@ -7,7 +7,7 @@ use bollard::Docker;
 use bollard::models::ContainerStatsResponse;
 use bollard::query_parameters::{InspectContainerOptions, StatsOptions};
 use coracle_api::Uid;
-use coracle_node::runtime::Usage;
+use coracle_runtime::Usage;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::shared::{Shared, State};

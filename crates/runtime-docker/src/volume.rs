@@ -13,12 +13,11 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use coracle_node::runtime::{ContainerSpec, Mount, Propagation, Sandbox, StorageUse, VolumeFile, VolumeSource};
-
 pub(crate) mod image;
 pub(crate) mod pins;
 pub(crate) mod protected;
 
+use coracle_runtime::{ContainerSpec, Mount, Propagation, Sandbox, StorageUse, VolumeFile, VolumeSource};
 use pins::Pins;
 
 /// The most of a termination message that is read: Kubernetes' own bound.

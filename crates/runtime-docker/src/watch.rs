@@ -11,7 +11,7 @@ use bollard::query_parameters::{
     EventsOptions, InspectContainerOptions, KillContainerOptions, ListContainersOptions, RemoveContainerOptions,
 };
 use coracle_api::Uid;
-use coracle_node::runtime::{ContainerId, Exit, RuntimeEvent, RuntimeKind};
+use coracle_runtime::{ContainerId, Exit, RuntimeEvent, RuntimeKind};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_base::{Instant, Now, Rng};
 use coracle_guest_contract::virtual_core::{FUEL_A_SECOND, SLICE_FUEL_MAX, core_time};
 use coracle_guest_contract::{InstanceMemory, MemoryAccount, exit};
-use coracle_node::runtime::{ContainerSpec, Exit, Limits, LogStream, Usage};
+use coracle_runtime::{ContainerSpec, Exit, Limits, LogStream, Usage};
 use wasmtime::{InstancePre, Store};
 
 use crate::folder::{Entry, Folder};

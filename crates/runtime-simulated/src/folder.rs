@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_node::runtime::VolumeFile;
+use coracle_runtime::VolumeFile;
 
 use crate::errno::Errno;
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_base::Rng;
 use coracle_guest_contract::InstanceMemory;
-use coracle_node::runtime::LogStream;
+use coracle_runtime::LogStream;
 
 use crate::errno::Errno;
 use crate::folder::{File, Folder};

@@ -5,8 +5,7 @@ use std::fmt::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_guest_contract::{has_start, is_component, not_wasm, offers};
-use coracle_node::runtime::{ImageError, ImageInfo, PullPolicy};
-use coracle_node::{canonical_image_name, image_id};
+use coracle_runtime::{ImageError, ImageInfo, PullPolicy, canonical_image_name, image_id};
 use sha2::{Digest, Sha256};
 use wasmtime::{Config, Engine, InstancePre, Linker, Module, WasmBacktraceDetails};
 

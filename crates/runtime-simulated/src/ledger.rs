@@ -4,7 +4,7 @@ use std::task::Poll;
 
 use coracle_base::{Instant, Now};
 use coracle_guest_contract::virtual_core::core_time;
-use coracle_node::runtime::LogStream;
+use coracle_runtime::LogStream;
 
 /// The reason why a guest yields its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use coracle_api::Uid;
 use coracle_base::{DelayQueue, Instant, Now, Rng};
 use coracle_guest_contract::{MemoryAccount, NodeMemory, absent, absent_exit, arguments, environment, exit};
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, DiskUse, Exit, Limits, LogStream, RuntimeCommand, RuntimeEvent,
     StorageUse,
 };

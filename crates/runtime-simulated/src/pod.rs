@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_base::Instant;
 use coracle_guest_contract::{PodMemory, absolute, working_dir};
-use coracle_node::runtime::{ContainerSpec, Mount, Sandbox, VolumeSource};
+use coracle_runtime::{ContainerSpec, Mount, Sandbox, VolumeSource};
 
 use crate::folder::{Entry, FOLDER_BYTES_MAX, File, Folder, resolve};
 use crate::guest::Preopen;

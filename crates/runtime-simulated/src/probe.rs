@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_node::runtime::{ProbeAction, ProbeResult};
+use coracle_runtime::{ProbeAction, ProbeResult};
 
 /// The result of a probe where no guest listens.
 pub(crate) fn unheard(address: IpAddr, action: &ProbeAction) -> ProbeResult {

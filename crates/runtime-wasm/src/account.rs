@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use coracle_guest_contract::exit::FuelExhausted;
 use coracle_guest_contract::virtual_core::{SLICE_FUEL_MAX, core_time};
 use coracle_guest_contract::{MemoryAccount, NodeMemory, PodMemory};
-use coracle_node::runtime::{Limits, Usage};
+use coracle_runtime::{Limits, Usage};
 
 use crate::priority;
 use crate::slices::Slicing;

@@ -3,9 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coracle_node::runtime::{
-    ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, Terminal as TerminalSpec,
-};
+use coracle_runtime::{ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, Terminal as TerminalSpec};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
 use wasmtime::component::Accessor;

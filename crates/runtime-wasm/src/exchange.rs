@@ -1,7 +1,7 @@
 //! Tracks the requests of a connection, to know whether an ending service leaves a begun request unanswered.
 //!
 //! HTTP has no word for "I have not seen your request" when a server closes an idle connection just as the next request comes.
-//! In one process there can be one: [`Drained`](coracle_node::runtime::Drained), which this decides about.
+//! In one process there can be one: [`Drained`](coracle_runtime::Drained), which this decides about.
 
 use std::pin::Pin;
 use std::sync::Arc;

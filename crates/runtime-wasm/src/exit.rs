@@ -2,7 +2,7 @@
 
 use coracle_guest_contract::exit;
 pub(crate) use coracle_guest_contract::exit::{code, explanation, failed, killed, out_of_memory, over_a_limit};
-use coracle_node::runtime::{EXIT_STATUS_UNKNOWN, Exit};
+use coracle_runtime::{EXIT_STATUS_UNKNOWN, Exit};
 use wasmtime_wasi::I32Exit;
 
 use crate::container::Ending;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use coracle_guest_contract::InstanceMemory;
-use coracle_node::runtime::{ContainerId, LogStream};
+use coracle_runtime::{ContainerId, LogStream};
 use wasmtime::{Store, StoreContextMut, UpdateDeadline};
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView};

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes that are read ahead.
@@ -56,7 +56,7 @@ impl Line {
 
     fn with_client<T>(
         &self,
-        poll: impl FnOnce(Pin<&mut (dyn coracle_node::runtime::Duplex + 'static)>) -> Poll<io::Result<T>>,
+        poll: impl FnOnce(Pin<&mut (dyn coracle_runtime::Duplex + 'static)>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         match &mut lock(&self.0).client {
             Some(client) => poll(client.as_mut()),

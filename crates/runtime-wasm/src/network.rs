@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteStream, Connecting, Destination, OpenError, OpenPort, RuntimeHost, RuntimeKind, Sandbox, Serving,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 
-use coracle_node::runtime::{ByteStream, Connecting, OpenError};
+use coracle_runtime::{ByteStream, Connecting, OpenError};
 use futures_io::{AsyncRead, AsyncWrite};
 use wasmtime_wasi::filesystem::Descriptor;
 

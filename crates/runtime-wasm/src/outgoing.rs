@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{Destination, OpenError, RuntimeHost};
+use coracle_runtime::{Destination, OpenError, RuntimeHost};
 use http::uri::{PathAndQuery, Scheme};
 use http::{Request, Response, Uri};
 use http_body_util::BodyExt;

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use coracle_node::runtime::{ByteStream, Drained};
+use coracle_runtime::{ByteStream, Drained};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::exchange::Exchanges;

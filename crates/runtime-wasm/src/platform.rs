@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coracle_node::runtime::{ContainerId, ContainerSpec, LogStream, RuntimeEvent, RuntimeHost, Sandbox};
+use coracle_runtime::{ContainerId, ContainerSpec, LogStream, RuntimeEvent, RuntimeHost, Sandbox};
 use tokio::sync::watch;
 use wasmtime::component::Linker;
 

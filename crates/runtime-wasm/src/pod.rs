@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_guest_contract::{absent_exit, arguments, environment, working_dir};
-use coracle_node::canonical_image_name;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, StorageUse,
-    VolumeSource,
+    VolumeSource, canonical_image_name,
 };
 
 use crate::account::{Account, PodAccount};

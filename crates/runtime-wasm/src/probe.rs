@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{Connecting, Destination, ProbeAction, ProbeResult, SessionKind, SessionSpec};
+use coracle_runtime::{Connecting, Destination, ProbeAction, ProbeResult, SessionKind, SessionSpec};
 
 use crate::session;
 use crate::shared::Shared;

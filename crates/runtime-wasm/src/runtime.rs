@@ -12,10 +12,9 @@ use coracle_api::Uid;
 use coracle_guest_contract::offers::Calls;
 use coracle_guest_contract::{absent, code_size};
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore, files};
-use coracle_node::canonical_image_name;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteStream, Connecting, ImageError, OpenError, Opening, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
-    Serving, SessionSpec, StreamSpec,
+    Serving, SessionSpec, StreamSpec, canonical_image_name,
 };
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;

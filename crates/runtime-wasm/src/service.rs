@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_node::runtime::{ByteStream, Exit, OpenPort, Serving, Unserved};
+use coracle_runtime::{ByteStream, Exit, OpenPort, Serving, Unserved};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_guest_contract::name_terminal;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteReader, ByteWriter, LogStream, OpenError, ProbeResult, Resize, Session, SessionKind, SessionSpec,
 };
 use tokio::io::AsyncReadExt as _;

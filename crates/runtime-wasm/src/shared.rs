@@ -7,10 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use coracle_api::Uid;
 use coracle_guest_contract::NodeMemory;
 use coracle_images::{Fetcher, Image, ImageStore};
-use coracle_node::canonical_image_name;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerId, DiskUse, GUEST_ROOT_BYTES_MAX, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
-    RuntimeHost, StoredImage, Usage,
+    RuntimeHost, StoredImage, Usage, canonical_image_name,
 };
 
 use crate::compiler::Compiler;

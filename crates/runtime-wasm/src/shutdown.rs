@@ -37,7 +37,7 @@ mod tests {
     use std::task::Poll;
 
     use coracle_guest_contract::NodeMemory;
-    use coracle_node::runtime::Limits;
+    use coracle_runtime::Limits;
     use futures_util::FutureExt as _;
 
     use super::*;

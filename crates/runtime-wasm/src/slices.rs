@@ -569,7 +569,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use coracle_guest_contract::NodeMemory;
-    use coracle_node::runtime::Limits;
+    use coracle_runtime::Limits;
 
     use super::*;
     use crate::exchange::Asked;

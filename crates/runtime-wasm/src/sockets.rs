@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_guest_contract::{MemoryAccount, MemoryExceeded};
-use coracle_node::runtime::{OpenError, RuntimeHost};
+use coracle_runtime::{OpenError, RuntimeHost};
 use wasmtime::component::{HasData, Resource, ResourceTable};
 
 use crate::network::{Network, PodNetwork};

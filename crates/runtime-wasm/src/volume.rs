@@ -16,7 +16,7 @@ use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions};
 use coracle_guest_contract::absolute;
 use coracle_images::files;
-use coracle_node::runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
+use coracle_runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
 
 use self::mounts::MountedFile;
 pub(crate) use self::mounts::{Access, Location, Mounts, PATH_MAX};

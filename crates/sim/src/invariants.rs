@@ -12,7 +12,7 @@ pub(crate) mod watches;
 
 use coracle_api::Revision;
 use coracle_base::Now;
-use coracle_node::runtime::RuntimeEvent;
+use coracle_runtime::RuntimeEvent;
 use coracle_store::{Change, View};
 
 pub(crate) use agreement::Agreement;

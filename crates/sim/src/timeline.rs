@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, Uid};
 use coracle_base::Instant;
-use coracle_node::runtime::{ContainerId, Exit, RuntimeEvent};
+use coracle_runtime::{ContainerId, Exit, RuntimeEvent};
 use coracle_store::Change;
 use serde_json::Value;
 

@@ -25,8 +25,8 @@ use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
 use coracle_engine::{ControlPlaneOptions, Input};
 use coracle_node::RequestId;
 use coracle_node::fake::Script;
-use coracle_node::runtime::RuntimeEvent;
 use coracle_raft::{Config, MemberId, PersistId};
+use coracle_runtime::RuntimeEvent;
 use coracle_store::{Change, StoreOptions, View};
 
 use crate::disk::Disk;

@@ -8,7 +8,7 @@ use coracle_api::Object;
 use coracle_base::{DelayQueue, Instant, Now};
 use coracle_node::NodeConfig;
 use coracle_node::fake::{FakeRuntime, Script};
-use coracle_node::runtime::{RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 
 /// A runtime that runs nothing, with its events to come.
 #[derive(Debug, Default)]

@@ -13,7 +13,7 @@ use coracle_api::Uid;
 use coracle_network::accept;
 use coracle_network::carry::both_ways;
 use coracle_network::services::{self, Ends, Flows, Socket};
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
     RuntimeKind, Sandbox, StorageUse, StreamSpec, VolumeSource,
 };

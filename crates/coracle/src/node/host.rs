@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_network::dialer;
-use coracle_node::runtime::{
+use coracle_runtime::{
     Connecting, ContainerId, Destination, KeyValueAnswering, KeyValueCall, KeyValueError, LOG_TAIL_BYTES,
     LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
 };
@@ -80,7 +80,7 @@ impl RuntimeHost for Host {
     }
 
     #[cfg(feature = "wasm")]
-    fn logins(&self, image: &str) -> coracle_node::runtime::FindingLogins {
+    fn logins(&self, image: &str) -> coracle_runtime::FindingLogins {
         let image = image.to_owned();
         Box::pin(async move { crate::registries::user_logins(&image).await })
     }

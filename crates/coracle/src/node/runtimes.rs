@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteStream, Connecting, ContainerId, Destination, FindingLogins, ImageError, KeyValueAnswering, KeyValueCall,
     LogStream, OpenPort, Opening, PullId, PullPolicy, Resolving, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
     RuntimeKind, Serving, SessionSpec, StreamSpec, Usage,

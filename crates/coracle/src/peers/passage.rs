@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use coracle_network::carry::{grow, one_way};
-use coracle_node::runtime::{ByteStream, Drained};
+use coracle_runtime::{ByteStream, Drained};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
@@ -153,7 +153,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use coracle_node::runtime::duplex;
+    use coracle_runtime::duplex;
     use tokio::io::DuplexStream;
     use tokio_util::compat::Compat;
 

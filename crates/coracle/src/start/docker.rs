@@ -8,8 +8,8 @@ use coracle_api::ObjectKey;
 use coracle_api::resources::NODES;
 #[cfg(target_os = "linux")]
 use coracle_network::host_network::{Helpers, Starting};
-use coracle_node::runtime::{Runtime, RuntimeKind};
 use coracle_node::{NodeConfig, RuntimeInfo};
+use coracle_runtime::{Runtime, RuntimeKind};
 use coracle_runtime_docker::{DockerOptions, DockerRuntime};
 #[cfg(target_os = "linux")]
 use coracle_runtime_docker::{HelperOptions, start_helper};

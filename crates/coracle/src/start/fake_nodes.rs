@@ -43,7 +43,7 @@ pub(super) async fn make(options: &ClusterBuilder, process: &Process) -> Result<
 async fn make_one(options: &ClusterBuilder, process: &Process, index: usize) -> Result<(), Error> {
     let mut config = NodeConfig::new(format!("fake-{index}"));
     config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
-    config.annotations.insert(coracle_node::fake::ANNOTATION.into(), "fake".into());
+    config.annotations.insert(coracle_runtime::FAKE_NODE_ANNOTATION.into(), "fake".into());
     register(process, &mut config, wide_range(prefix(options), index as u32)).await
 }
 

@@ -25,8 +25,8 @@ pub(super) fn machine_capacity() -> Capacity {
 
 /// The machine's own resolver.
 #[cfg(feature = "docker")]
-pub(super) fn machine_resolver() -> coracle_node::runtime::Resolver {
-    let mut resolver = coracle_node::runtime::Resolver::default();
+pub(super) fn machine_resolver() -> coracle_runtime::Resolver {
+    let mut resolver = coracle_runtime::Resolver::default();
     for line in fs::read_to_string("/etc/resolv.conf").unwrap_or_default().lines() {
         let mut words = line.split_whitespace();
         let (name, rest) = (words.next(), words.map(str::to_owned));

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_disk::DataDirectory;
-use coracle_node::runtime::{Runtime, RuntimeHost};
 use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature};
+use coracle_runtime::{Runtime, RuntimeHost};
 use coracle_runtime_wasm::{NodeMemory, Placement, WASMTIME_VERSION, WasmRuntime};
 use tokio::sync::mpsc;
 

@@ -123,7 +123,7 @@ impl NodeMemory {
 
 #[cfg(test)]
 mod tests {
-    use coracle_node::runtime::Limits;
+    use coracle_runtime::Limits;
 
     use super::*;
 

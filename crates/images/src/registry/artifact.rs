@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_node::runtime::RuntimeKind;
+use coracle_runtime::RuntimeKind;
 use oci_client::manifest::{OciDescriptor, OciImageIndex, OciImageManifest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_node::canonical_image_name;
-use coracle_node::runtime::{ImageError, ImageInfo, Login};
+use coracle_runtime::{ImageError, ImageInfo, Login, canonical_image_name};
 use futures_util::future::BoxFuture;
 use oci_client::Reference;
 use oci_client::manifest::{OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};

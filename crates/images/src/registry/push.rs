@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_node::canonical_image_name;
-use coracle_node::runtime::Login;
+use coracle_runtime::{Login, canonical_image_name};
 use futures_util::future::BoxFuture;
 use oci_client::client::{Config, ImageLayer};
 use oci_client::manifest::OciImageManifest;

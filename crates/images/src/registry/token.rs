@@ -4,7 +4,7 @@
 //! token, which `docker login` keeps where users sign in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good
 //! for one repository and a few minutes.
 
-use coracle_node::runtime::Login;
+use coracle_runtime::Login;
 use http::HeaderMap;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http_auth::parser::ChallengeParser;

@@ -3,7 +3,7 @@
 //! Most registries send their challenge at `/v2/`, which the client asks first. Others leave that open and refuse a manifest or a blob. So
 //! this module answers every challenge.
 
-use coracle_node::runtime::Login;
+use coracle_runtime::Login;
 use oci_client::errors::OciDistributionError;
 use oci_client::secrets::RegistryAuth;
 use oci_client::token_cache::{RegistryToken, RegistryTokenType};

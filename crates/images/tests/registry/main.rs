@@ -5,8 +5,7 @@ mod server;
 use std::sync::Arc;
 
 use coracle_images::{Fetcher, Image, ImageStore, Registries};
-use coracle_node::canonical_image_name;
-use coracle_node::runtime::{ImageError, ImageInfo, Login, RuntimeKind};
+use coracle_runtime::{ImageError, ImageInfo, Login, RuntimeKind, canonical_image_name};
 use ruzstd::encoding::CompressionLevel;
 use serde_json::json;
 use server::{IMAGE_CONFIG, Key, LOGIN, Registry, WASM_CONFIG, digest};

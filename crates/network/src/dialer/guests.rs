@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{ByteStream, OpenError};
+use coracle_runtime::{ByteStream, OpenError};
 use futures_util::future::BoxFuture;
 
 use super::datagrams::dial_datagrams;

@@ -7,7 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
-use coracle_node::runtime::{ByteStream, Connecting, Drained};
+use coracle_runtime::{ByteStream, Connecting, Drained};
 use futures_io::{AsyncRead, AsyncWrite};
 
 /// How many bytes without an answer are kept: more than an endpoint takes in before it begins with a request.

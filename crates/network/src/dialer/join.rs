@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use coracle_node::runtime::{ByteStream, OpenError, Serving, Unserved};
+use coracle_runtime::{ByteStream, OpenError, Serving, Unserved};
 use futures_io::{AsyncRead, AsyncWrite};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 

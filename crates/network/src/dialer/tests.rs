@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_node::runtime::{Connecting, Opening, RuntimeCommand, SessionSpec, duplex};
+use coracle_runtime::{Connecting, Opening, RuntimeCommand, SessionSpec, duplex};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;

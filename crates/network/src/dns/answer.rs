@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use hickory_proto::op::ResponseCode;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{Connecting, Runtime};
+use coracle_runtime::{Connecting, Runtime};
 use hyper::body::Incoming;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::PrivateKeyDer;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, SERVICES};
 use coracle_api::{ObjectKey, Revision};
-use coracle_node::runtime::OpenError;
+use coracle_runtime::OpenError;
 use coracle_store::View;
 use tokio::time::Instant;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::resources::ENDPOINT_SLICES;
-use coracle_node::runtime::{ByteStream, OpenError};
+use coracle_runtime::{ByteStream, OpenError};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;

@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Status, Uid};
-use coracle_node::runtime::{ByteStream, Drained};
+use coracle_runtime::{ByteStream, Drained};
 use futures_util::{Stream, StreamExt as _};
 use http::Response;
 use http::request::Parts;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{ObjectKey, Reason, Status};
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -198,7 +198,7 @@ pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
 
 async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, String), Status> {
     let view = plane.view();
-    let refused = |error: coracle_node::runtime::OpenError| unreachable(&error.0);
+    let refused = |error: coracle_runtime::OpenError| unreachable(&error.0);
     if target.resource == "services" {
         let to = service_port(plane, target)?;
         let host = format!("{}.{}.svc:{}", target.name, target.namespace, to.port);

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Reason, Status};
-use coracle_node::runtime::{ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize};
+use coracle_runtime::{ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use http::Response;

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use coracle_api::{Uid, pod};
 use coracle_base::Instant;
+use coracle_runtime::{RuntimeCommand, StorageUse, Usage};
 
 use super::pods::Pods;
 use crate::context::Context;
 use crate::image_gc::ImageCollector;
 use crate::pod_spec::PodView;
-use crate::runtime::{RuntimeCommand, StorageUse, Usage};
 use crate::{Signal, Supplies, node_status, reasons};
 
 /// How long a shortage must last to count. A guest that the runtime kills for its memory causes a shorter one.

@@ -5,13 +5,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::events::EventType;
+use coracle_runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind};
+
 use super::{Container, Step};
-use crate::EventType;
 use crate::context::Context;
 use crate::pod_spec::PodView;
 use crate::reasons;
 use crate::restart::go_duration;
-use crate::runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind};
 
 /// How long a failure to pull shows as `ErrImagePull` before it shows as `ImagePullBackOff`.
 pub(super) const ERR_IMAGE_PULL_SHOWN: Duration = Duration::from_secs(1);

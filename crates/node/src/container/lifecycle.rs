@@ -1,5 +1,7 @@
 //! A running container: hooks, probes, and how it is stopped.
 
+use coracle_runtime::{ProbeAction, RuntimeCommand};
+
 use super::{
     Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId, ProbeKind, ProbeResult,
     READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
@@ -8,7 +10,6 @@ use crate::typed::{Container as ContainerSpecView, LifecycleHandler};
 
 use crate::pod_spec::{Role, seconds};
 use crate::probe;
-use crate::runtime::{ProbeAction, RuntimeCommand};
 
 /// The least time that a container has to exit after its `preStop` hook.
 const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_base::Instant;
+use coracle_runtime::{ContainerId, RuntimeCommand};
 
 use super::{Container, ContainerSpecView, Context, EventType, PodView, Spec, Step, StopReason, reasons, spec_value};
-use crate::runtime::{ContainerId, RuntimeCommand};
 use crate::size::Size;
 
 /// The wait after the runtime refused a size. A program may give memory back meanwhile.

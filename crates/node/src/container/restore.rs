@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use coracle_base::{Instant, Now, Timestamp};
+use coracle_runtime::{ExistingContainer, RuntimeKind};
 use serde_json::Value;
 
 use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
 use crate::context::Context;
 use crate::restart::{CrashLoop, RestartPolicy};
-use crate::runtime::{ExistingContainer, RuntimeKind};
 use crate::size::Size;
 use crate::{NodeConfig, Termination};
 

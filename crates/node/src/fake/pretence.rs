@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Quantity;
+use coracle_runtime::Course;
 
 use super::Script;
-use crate::runtime::Course;
 
 /// How long a pod's containers run, as Go writes a duration: `90s`, `1h30m`.
 const DELAY: &str = "pod-complete.stage.kwok.x-k8s.io/delay";

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use coracle_api::Object;
 use coracle_base::Now;
+use coracle_runtime::{ContainerId, RuntimeEvent};
 
 use super::{Container, FakeRuntime, Script, pretence};
 use crate::NodeConfig;
 use crate::container::from_status;
 use crate::pod_spec::PodView;
-use crate::runtime::{ContainerId, RuntimeEvent};
 
 impl FakeRuntime {
     /// Takes over the containers that a pod's status shows as running, and returns their remaining events, each with a delay.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::{Backoff, Instant};
+use coracle_runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
 use serde_json::Value;
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
@@ -12,7 +13,6 @@ use crate::budget::Budget;
 use crate::container::runtime_of_container;
 use crate::downward::Downward;
 use crate::pod_spec::PodView;
-use crate::runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
 use crate::typed::ContainerPort;
 use crate::volume::contents;
 use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo, resolver};

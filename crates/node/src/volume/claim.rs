@@ -2,12 +2,12 @@
 
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, storage};
+use coracle_runtime::VolumeSource;
 use serde_json::Value;
 
 use crate::NodeConfig;
 use crate::objects::Objects;
 use crate::pod_spec::PodView;
-use crate::runtime::VolumeSource;
 
 /// The reason of a volume whose folder the node is about to make. It is worth no Event.
 pub(crate) const FOLDER_PENDING: &str = "the node has not made the folder yet";

@@ -7,7 +7,7 @@ use bollard::Docker;
 use bollard::query_parameters::{ImportImageOptions, TagImageOptions};
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_node::canonical_image_name;
+use coracle_runtime::canonical_image_name;
 use futures_util::{Stream, StreamExt as _};
 
 use super::{DockerImage, look, tagged};

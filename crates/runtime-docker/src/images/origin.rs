@@ -2,7 +2,7 @@
 
 use bollard::ClientVersion;
 use bollard::models::ImageInspect;
-use coracle_node::canonical_image_name;
+use coracle_runtime::canonical_image_name;
 
 /// The API version from which on the containerd image store says where an image came from.
 const TOLD_FROM: (usize, usize) = (1, 53);

@@ -8,7 +8,7 @@ use bollard::Docker;
 use bollard::models::ContainerCreateBody;
 use cap_std::fs::Dir;
 use coracle_api::Uid;
-use coracle_node::runtime::{Login, PullPolicy};
+use coracle_runtime::{Login, PullPolicy};
 use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 

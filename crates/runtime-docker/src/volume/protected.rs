@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use coracle_node::runtime::{ContainerSpec, Propagation};
+use coracle_runtime::{ContainerSpec, Propagation};
 
 use super::{Mounted, Place, relative};
 

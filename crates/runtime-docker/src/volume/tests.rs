@@ -1,4 +1,4 @@
-use coracle_node::runtime::{ContainerId, RuntimeKind};
+use coracle_runtime::{ContainerId, RuntimeKind};
 
 use super::*;
 

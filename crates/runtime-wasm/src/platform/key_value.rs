@@ -1,7 +1,7 @@
 //! `wasi:keyvalue`: a guest's calls are the host's to answer, and a bucket is its name.
 
 use bytes::Bytes;
-use coracle_node::runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{ComponentType, Lift, Linker, Lower, Resource, ResourceType};
 use wasmtime_wasi::WasiView as _;

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_node::runtime::RuntimeEvent;
+use coracle_runtime::RuntimeEvent;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use wasmtime::StoreContextMut;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use coracle_guest_contract::{Held, MemoryAccount};
-use coracle_node::runtime::{ByteStream, Destination, OpenError};
+use coracle_runtime::{ByteStream, Destination, OpenError};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};

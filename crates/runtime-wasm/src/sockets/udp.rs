@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_guest_contract::Held;
-use coracle_node::runtime::ByteStream;
+use coracle_runtime::ByteStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use coracle_guest_contract::absolute;
-use coracle_node::runtime::ContainerSpec;
+use coracle_runtime::ContainerSpec;
 
 use super::{Access, Folder, Mounts};
 use crate::open_files::OpenFiles;

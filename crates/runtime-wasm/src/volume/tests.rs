@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use coracle_node::runtime::{ContainerId, Propagation};
+use coracle_runtime::{ContainerId, Propagation};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Images, and modules that run to their end.
 
 use bytes::Bytes;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerError, ImageError, Mount, Propagation, PullPolicy, RuntimeCommand, RuntimeEvent, VolumeFile, VolumeSource,
 };
 use coracle_runtime_wasm::WasmOptions;

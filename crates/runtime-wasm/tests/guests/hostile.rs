@@ -3,7 +3,7 @@
 use std::os::fd::AsRawFd as _;
 use std::process::Command;
 
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerId, ContainerSpec, Limits, Mount, Propagation, Runtime as _, RuntimeCommand, RuntimeEvent, Session,
     SessionKind, SessionSpec, VolumeSource,
 };

@@ -1,6 +1,6 @@
 //! Images of a registry, from the pull to the run and the removal.
 
-use coracle_node::runtime::{ImageInfo, PullPolicy, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{ImageInfo, PullPolicy, RuntimeCommand, RuntimeEvent};
 use coracle_runtime_wasm::WasmOptions;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use coracle_node::runtime::{GUEST_ROOT_BYTES_MAX, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{GUEST_ROOT_BYTES_MAX, RuntimeCommand, RuntimeEvent};
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 
 use crate::support::{POD, World};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coracle_node::runtime::{ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource};
+use coracle_runtime::{ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World, component, spec};

@@ -1,6 +1,6 @@
 //! Interfaces beyond WASI's core: configuration, logging, and the pod's lifecycle.
 
-use coracle_node::runtime::{PodMetadata, RuntimeCommand};
+use coracle_runtime::{PodMetadata, RuntimeCommand};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World};

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteStream, ContainerId, ContainerSpec, Drained, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand,
     StreamSpec, duplex,
 };

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use coracle_base::{Instant, Now, Rng, Timestamp};
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerSpec, Exit, Mount, Propagation, RuntimeCommand, RuntimeEvent, VolumeFile, VolumeSource,
 };
 use coracle_runtime_simulated::{SimulatedImages, SimulatedRuntime};

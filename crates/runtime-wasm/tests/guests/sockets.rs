@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use coracle_node::runtime::{
+use coracle_runtime::{
     ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand, RuntimeKind, Sandbox,
     StreamSpec,
 };

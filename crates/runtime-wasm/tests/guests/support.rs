@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, LogStream, OpenError, OpenPort, ProbeAction,
     ProbeId, ProbeResult, PullId, PullPolicy, Resolving, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
     RuntimeKind, Sandbox, StreamSpec, Usage,
@@ -285,7 +285,7 @@ impl World {
         self.host.take_usage()
     }
 
-    pub(crate) fn create(&self, spec: ContainerSpec) -> Result<(), coracle_node::runtime::ContainerError> {
+    pub(crate) fn create(&self, spec: ContainerSpec) -> Result<(), coracle_runtime::ContainerError> {
         let wanted = spec.id.clone();
         self.send(RuntimeCommand::CreateContainer(Box::new(spec)));
         self.host.wait("ContainerCreated", |event| match event {
@@ -294,7 +294,7 @@ impl World {
         })
     }
 
-    pub(crate) fn start(&self, wanted: &ContainerId) -> Result<(), coracle_node::runtime::ContainerError> {
+    pub(crate) fn start(&self, wanted: &ContainerId) -> Result<(), coracle_runtime::ContainerError> {
         self.send(RuntimeCommand::StartContainer(wanted.clone()));
         self.host.wait("ContainerStarted", |event| match event {
             RuntimeEvent::ContainerStarted { id, result } if id == wanted => Some(result.clone()),

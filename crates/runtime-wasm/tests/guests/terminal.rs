@@ -1,6 +1,6 @@
 //! Containers whose standard streams are a terminal, and clients at it.
 
-use coracle_node::runtime::{ContainerId, RuntimeCommand, Session, SessionKind, SessionSpec, Terminal, TerminalSize};
+use coracle_runtime::{ContainerId, RuntimeCommand, Session, SessionKind, SessionSpec, Terminal, TerminalSize};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -9,7 +9,7 @@ use crate::support::{POD, World, block_on};
 const AT_A_TERMINAL: Terminal = Terminal { stdin: true, stdin_once: true, tty: true };
 
 fn session(world: &World, kind: SessionKind) -> Client {
-    use coracle_node::runtime::Runtime as _;
+    use coracle_runtime::Runtime as _;
     let spec = SessionSpec {
         pod: POD.into(),
         container: "main".to_owned(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::OnceLock;
 
-use coracle_node::runtime::{
+use coracle_runtime::{
     ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction, ProbeResult,
     RuntimeCommand, Terminal,
 };

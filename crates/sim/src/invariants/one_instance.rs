@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use coracle_api::Uid;
 use coracle_api::resources::PODS;
-use coracle_node::runtime::RuntimeEvent;
+use coracle_runtime::RuntimeEvent;
 use coracle_store::Change;
 
 use super::{Broken, Checked};

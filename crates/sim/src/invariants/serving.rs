@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api::{Object, Uid};
 use coracle_base::Timestamp;
-use coracle_node::runtime::RuntimeEvent;
+use coracle_runtime::RuntimeEvent;
 use serde_json::Value;
 
 /// How long a container without a readiness probe runs before it is ready, unless it listens earlier.

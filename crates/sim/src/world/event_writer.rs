@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
+use coracle_api::events::{EventRecord, EventRecorder, EventWrite};
 use coracle_api::resources::EVENTS;
 use coracle_api::{Method, Request, UserInfo};
 use coracle_base::{Now, Rng};
@@ -31,18 +31,7 @@ pub(super) struct EventWriter {
 
 impl EventWriter {
     /// Takes an Event; it waits for its turn.
-    pub(super) fn record(&mut self, node: &str, record: coracle_node::EventRecord, now: Now, rng: &mut Rng) {
-        let record = EventRecord {
-            regarding: record.regarding,
-            uid: record.uid,
-            field_path: record.field_path,
-            event_type: match record.event_type {
-                coracle_node::EventType::Normal => EventType::Normal,
-                coracle_node::EventType::Warning => EventType::Warning,
-            },
-            reason: record.reason,
-            message: record.message,
-        };
+    pub(super) fn record(&mut self, node: &str, record: EventRecord, now: Now, rng: &mut Rng) {
         let write = self.recorder.record("kubelet", Some(node), &record, now, rng);
         self.waiting.extend(write.filter(|_| self.waiting.len() < QUEUE_MAX));
     }

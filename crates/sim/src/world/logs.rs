@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_node::runtime::{ContainerId, Exit, LOG_TAIL_BYTES, LOG_TAIL_LINES, RuntimeEvent};
+use coracle_runtime::{ContainerId, Exit, LOG_TAIL_BYTES, LOG_TAIL_LINES, RuntimeEvent};
 
 /// Bytes of one instance's log that are kept; the oldest go first.
 const INSTANCE_BYTES_MAX: usize = 1 << 20;

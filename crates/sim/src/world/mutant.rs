@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_engine::PeerMessage;
-use coracle_node::runtime::RuntimeEvent;
+use coracle_runtime::RuntimeEvent;
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View, Write};
 
 use super::{Event, World};

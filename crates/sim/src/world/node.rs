@@ -6,8 +6,8 @@ use coracle_api::resources::NODES;
 use coracle_api::{ObjectKey, Request, Response, Revision, WatchEvent};
 use coracle_base::Instant;
 use coracle_engine::Input as BrainInput;
-use coracle_node::runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId};
+use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_store::View;
 
 use super::event_writer::EventWriter;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_base::{Instant, Now};
 use coracle_node::NodeConfig;
 use coracle_node::fake::{FakeRuntime, Script};
-use coracle_node::runtime::{ContainerId, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent};
 #[cfg(feature = "wasm")]
 use coracle_runtime_simulated::SimulatedRuntime;
 

@@ -1,4 +1,4 @@
-use coracle_node::runtime::Destination;
+use coracle_runtime::Destination;
 use http_body_util::BodyExt as _;
 use tower::ServiceExt as _;
 

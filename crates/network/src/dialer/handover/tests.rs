@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::task::Context;
 
-use coracle_node::runtime::{OpenError, duplex};
+use coracle_runtime::{OpenError, duplex};
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use coracle_api::Uid;
-use coracle_node::runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec, duplex};
+use coracle_runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec, duplex};
 use http_body_util::BodyExt as _;
 use hyper::service::service_fn;
 use rustls::ServerConfig;

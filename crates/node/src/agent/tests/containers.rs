@@ -1,11 +1,11 @@
 //! A container's prerequisites: its image, its environment, its volumes.
 
+use coracle_runtime::{ContainerError, ImageError};
 use expect_test::expect;
 use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::runtime::{ContainerError, ImageError};
 
 #[test]
 fn an_image_that_cannot_be_pulled_backs_off() {

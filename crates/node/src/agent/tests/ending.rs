@@ -1,11 +1,11 @@
 //! How pods end.
 
+use coracle_runtime::ProbeResult;
 use expect_test::expect;
 use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::runtime::ProbeResult;
 
 #[test]
 fn a_pod_that_is_not_restarted_ends_with_its_container() {

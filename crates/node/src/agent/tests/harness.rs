@@ -6,20 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_api::events::EventType;
 use coracle_api::resources::{CONFIG_MAPS, NODES, PODS, SECRETS};
 use coracle_api::{
     Attributes, Body, GroupResource, Method, Object, ObjectKey, Request, Response, Revision, WatchEvent,
 };
 use coracle_base::{Instant, Now, Rng, Timestamp};
+use coracle_runtime::{
+    ContainerId, ContainerSpec, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
+    StoredImage, Usage, VolumeSource,
+};
 use expect_test::Expect;
 use serde_json::{Value, json};
 
 use crate::fake::{FakeRuntime, Script};
-use crate::runtime::{
-    ContainerId, ContainerSpec, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
-    StoredImage, Usage, VolumeSource,
-};
-use crate::{Checkpoint, EventType, Input, NodeAgent, NodeConfig, Output, RequestId, RuntimeInfo};
+use crate::{Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId, RuntimeInfo};
 
 /// More steps than this without time passing are a loop.
 const STEPS_MAX: usize = 10_000;
@@ -672,7 +673,7 @@ impl Harness {
     }
 
     /// The limits that the runtime was last given for a container.
-    pub(super) fn limits(&self, container: &str) -> crate::runtime::Limits {
+    pub(super) fn limits(&self, container: &str) -> coracle_runtime::Limits {
         self.specs[container].limits
     }
 

@@ -1,11 +1,11 @@
 //! The order among containers, and probes.
 
+use coracle_runtime::ProbeResult;
 use expect_test::expect;
 use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::runtime::ProbeResult;
 
 #[test]
 fn init_containers_run_one_after_the_other_and_before_the_others() {

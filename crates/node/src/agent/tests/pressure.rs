@@ -1,9 +1,9 @@
 //! A machine that runs short: the Node's conditions, admission, and the choice of the pod to evict.
 
+use coracle_runtime::StoredImage;
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};
-use crate::runtime::StoredImage;
 use crate::{Input, NodeConfig, Signal, Supply};
 
 const MIB: u64 = 1 << 20;

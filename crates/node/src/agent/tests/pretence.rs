@@ -2,11 +2,11 @@
 
 use coracle_api::resources::PODS;
 use coracle_api::{Attributes, Object, ObjectKey, Revision};
+use coracle_runtime::{ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent};
 use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::FakeRuntime;
-use crate::runtime::{ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent};
 
 #[test]
 fn fake_pods_outlast_their_process_without_a_write_or_an_event_and_end_on_time() {

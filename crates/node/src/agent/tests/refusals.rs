@@ -1,12 +1,12 @@
 //! The pods that a node refuses, and its messages.
 
 use coracle_api::resources::RUNTIME_CLASSES;
+use coracle_runtime::Exit;
 use expect_test::expect;
 use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::runtime::Exit;
 
 #[test]
 fn a_field_that_the_runtime_cannot_honour_is_named_by_the_waiting_container() {
@@ -153,7 +153,7 @@ fn what_a_failed_container_printed_is_its_message_only_where_that_is_asked_for()
     };
     assert_eq!(message("FallbackToLogsOnError", None), "no disk\n");
     assert_eq!(message("File", None), json!(null));
-    let lost = Some(crate::runtime::EXIT_STATUS_UNKNOWN);
+    let lost = Some(coracle_runtime::EXIT_STATUS_UNKNOWN);
     assert_eq!(message("FallbackToLogsOnError", lost), "no disk\n");
     assert_eq!(message("File", lost).as_str(), lost);
 }

@@ -1,12 +1,12 @@
 //! Which of a node's runtimes runs a pod, and the effect on its sandbox.
 
 use coracle_api::resources::RUNTIME_CLASSES;
+use coracle_runtime::RuntimeKind;
 use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::runtime::RuntimeKind;
 
 #[test]
 fn a_pod_that_says_nothing_waits_for_its_image_to_say_what_runs_it() {

@@ -23,7 +23,7 @@ pub enum PullPolicy {
 
 impl PullPolicy {
     /// Reads a policy, with the API server's default for the image where it is absent.
-    pub(crate) fn of(text: Option<&str>, image: &str) -> Self {
+    pub fn of(text: Option<&str>, image: &str) -> Self {
         let last = image.rsplit('/').next().unwrap_or(image);
         let floats = !image.contains('@') && last.split_once(':').is_none_or(|(_, tag)| tag == "latest");
         match text {

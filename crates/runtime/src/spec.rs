@@ -13,7 +13,7 @@ use super::{ContainerId, Login, PullPolicy};
 /// One of a node's runtimes, which makes sandboxes and runs containers.
 ///
 /// The agent chooses it. A RuntimeClass, an annotation or the node's only runtime decides for the whole pod. Otherwise each image decides
-/// for its container, by [`crate::runtime::ImageInfo::runtime`]. One OCI container makes the sandbox Docker's, and WebAssembly joins it.
+/// for its container, by [`crate::ImageInfo::runtime`]. One OCI container makes the sandbox Docker's, and WebAssembly joins it.
 /// So the greatest variant in a pod owns the sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -148,7 +148,7 @@ pub enum VolumeSource {
         /// `medium: Memory`: it is kept in memory, where the runtime can.
         in_memory: bool,
     },
-    /// A file or a folder of the node. Only for runtimes with [`crate::RuntimeFeature::HostPaths`].
+    /// A file or a folder of the node. The agent sends it only to runtimes with the feature `HostPaths`.
     HostPath {
         /// The path on the node.
         path: String,

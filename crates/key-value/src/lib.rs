@@ -1,9 +1,8 @@
-//! The rows of guests' key-value store: an object each, of a resource of Coracle's own, in the same store as everything else.
+//! The guests' key-value store. Each row is an object in the cluster's store, of a resource that the API does not serve.
 //!
-//! So replication, forwarding and snapshots need no special code for them. The API does not serve them. Guests call through the node,
-//! and this module computes a call's effect on a view. Each ServiceAccount has its own buckets: a row has the account's namespace and
-//! the name `<account>/<bucket>/<key>`. The leader ([`ControlPlane`]) removes the rows of a deleted namespace, because no request
-//! could.
+//! So replication, forwarding and snapshots need no special code for rows. Guests call through the node, and this pure crate computes
+//! a call's effect on a view. Each ServiceAccount has its own buckets: a row has the account's namespace and the name
+//! `<account>/<bucket>/<key>`. The leader removes the rows of a deleted namespace.
 //!
 //! A member checks the bounds when it prepares a write. It cannot see other members' writes in flight, so an account may exceed the
 //! bounds by those.
@@ -14,17 +13,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::resources::{KEY_VALUES, NAMESPACES, PODS, SERVICE_ACCOUNTS};
-use coracle_api::{Attributes, Object, ObjectKey, Revision, Uid, canonical_json};
+use coracle_api::{Attributes, Object, ObjectKey, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::store_quota::{self, Priority};
-use coracle_base::{Instant, Now};
-use coracle_node::runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use coracle_store::{Precondition, Settlement, Transaction, View, Write};
 use serde_json::json;
-
-use crate::control_plane::ControlPlane;
-use crate::feature_level::OWN_PROPOSAL;
-use crate::{Input, Output};
 
 /// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;
@@ -47,9 +41,6 @@ const PAGE_KEYS: usize = 1000;
 const BUCKET_CHARS_MAX: usize = 63;
 /// The bucket that an empty name stands for.
 const DEFAULT_BUCKET: &str = "default";
-/// Rows that are removed at a time with their namespace, and how often that is tried while there are some.
-const REMOVED_MAX: usize = 256;
-const REMOVE_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// A bucket of a ServiceAccount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -296,72 +287,6 @@ fn other(why: String) -> KeyValueError {
 /// FNV-1a. A deliberate collision only makes a page longer.
 fn hash(key: &str) -> u64 {
     key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
-}
-
-/// The leader's progress in removing the rows of deleted namespaces.
-#[derive(Debug, Default)]
-pub(crate) struct Removal {
-    /// The revisions of namespaces and rows at the last check.
-    seen: Option<[Revision; 2]>,
-    /// The time of the next check, while such rows remain.
-    again: Option<Instant>,
-}
-
-impl Removal {
-    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
-        self.again
-    }
-}
-
-impl ControlPlane {
-    /// Removes rows whose namespace is deleted, once no pod is left there that could use them.
-    pub(crate) fn look_at_rows(&mut self, now: Now, out: &mut Vec<Output>) {
-        if !self.is_leading() {
-            self.removal = Removal::default();
-            return;
-        }
-        let seen = Some([&NAMESPACES, &KEY_VALUES].map(|resource| self.view().last_change(resource)));
-        // Changes of rows matter only while a deleted namespace has rows.
-        let changed = match self.removal.again {
-            None => self.removal.seen.map(|seen| seen[0]) != seen.map(|seen| seen[0]),
-            Some(again) => self.removal.seen != seen || again <= now.mono,
-        };
-        if !changed {
-            return;
-        }
-        self.removal.seen = seen;
-        let (waiting, transaction) = removal(self.view());
-        self.removal.again = waiting.then(|| now.mono + REMOVE_EVERY);
-        if let Some(transaction) = transaction {
-            let transaction = Transaction { term: self.lead_term(), ..transaction };
-            self.take(now, Input::Submit(OWN_PROPOSAL, transaction), out);
-        }
-    }
-}
-
-/// Whether deleted namespaces have rows, and a transaction that removes some.
-fn removal(view: &View) -> (bool, Option<Transaction>) {
-    let deleted = view.list(&NAMESPACES, None).filter(|namespace| namespace.metadata().deletion_timestamp.is_some());
-    let mut waiting = false;
-    for namespace in deleted {
-        let name = Some(&*namespace.key().name);
-        if view.count(&KEY_VALUES, name) == 0 {
-            continue;
-        }
-        waiting = true;
-        if view.count(&PODS, name) > 0 {
-            continue;
-        }
-        let rows = view.list(&KEY_VALUES, name).take(REMOVED_MAX);
-        // Another namespace of the same name has a revision of its own.
-        let transaction = Transaction {
-            preconditions: vec![Precondition::At(namespace.key().clone(), namespace.revision())],
-            writes: rows.map(|row| Write::Delete { key: row.key().clone() }).collect(),
-            ..Transaction::default()
-        };
-        return (true, Some(transaction));
-    }
-    (waiting, None)
 }
 
 #[cfg(test)]

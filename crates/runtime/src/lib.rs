@@ -1,4 +1,4 @@
-//! The `Runtime` port: a node's commands to a container runtime, the runtime's events, and byte streams.
+//! The contract between a node and its container runtimes: the [`Runtime`] trait, its commands and events, byte streams, and image names.
 //!
 //! The control half is plain, serializable data. A runtime has no policy and never sleeps to wait for something:
 //! restart policy, back-off, probes, pull policy and phases are decided in the agent.
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 mod duplex;
 mod image;
+mod image_name;
 mod key_value;
 mod open_port;
 mod session;
@@ -22,6 +23,7 @@ mod spec;
 
 pub use duplex::duplex;
 pub use image::{DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
+pub use image_name::{canonical_image_name, image_id};
 pub use key_value::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
 pub use open_port::OpenPort;
 pub use session::{
@@ -31,6 +33,10 @@ pub use spec::{
     ContainerSpec, Course, HostAlias, HostPort, Limits, Mount, Namespaces, PodMetadata, Profile, Propagation, Resolver,
     RuntimeKind, Sandbox, Security, SharedLimits, Terminal, VolumeFile, VolumeSource, check_memory_limit,
 };
+
+/// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
+/// (the convention of kwok, <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
+pub const FAKE_NODE_ANNOTATION: &str = "kwok.x-k8s.io/node";
 
 /// Which instance of which container of which pod. A restarted container is another instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -257,7 +263,7 @@ pub struct StorageUse {
 
 impl StorageUse {
     /// The bytes of all volumes and containers.
-    pub(crate) fn total(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.volumes.values().chain(self.containers.values()).fold(0, |all, used| used.saturating_add(all))
     }
 }

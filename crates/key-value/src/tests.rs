@@ -1,15 +1,10 @@
-//! Calls against a store of their own, and rows that go with their namespace.
+//! Calls against a store of their own.
 
-use std::sync::Arc;
-
-use coracle_api::Response;
 use coracle_base::Timestamp;
-use coracle_raft::Config;
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions};
 use serde_json::Value;
 
 use super::*;
-use crate::{AutopilotOptions, ControlPlaneOptions, FEATURE_LEVEL, SNAPSHOT_AFTER_BYTES};
 
 fn put(key: ObjectKey, mut body: Value, attributes: &[(&str, &str)]) -> Transaction {
     body["metadata"]["name"] = key.name.to_string().into();
@@ -259,89 +254,4 @@ fn rows_are_in_snapshots() {
 fn terminating() -> Transaction {
     let meta = json!({"metadata": {"uid": "shop", "deletionTimestamp": "2026-11-22T10:00:00Z"}});
     put(ObjectKey::new(NAMESPACES, "", "shop"), meta, &[])
-}
-
-/// A control plane that is alone, on a disk that takes no time.
-struct Alone {
-    plane: ControlPlane,
-    now: Now,
-}
-
-impl Alone {
-    fn new() -> Self {
-        let options = ControlPlaneOptions {
-            raft: Config::single(coracle_raft::MemberId(1)),
-            server: Arc::default(),
-            store: StoreOptions::default(),
-            controllers: |_, _| Vec::new(),
-            seed: 1,
-            autopilot: AutopilotOptions::default(),
-            snapshot_after: SNAPSHOT_AFTER_BYTES,
-            feature_level: FEATURE_LEVEL,
-        };
-        let now = Now::default();
-        let mut alone = Self { plane: ControlPlane::new(now, options, None), now };
-        while !alone.plane.is_leading() {
-            alone.advance();
-        }
-        alone
-    }
-
-    fn submit(&mut self, transaction: Transaction) {
-        self.step(Input::Submit(crate::ProposalId(1), transaction));
-    }
-
-    /// Advances to the next wake-up, or by a second if there is none.
-    fn advance(&mut self) {
-        let wait = self.plane.next_wakeup().map(|next| next.saturating_since(self.now.mono));
-        self.now = self.now.after(wait.unwrap_or(std::time::Duration::from_secs(1)));
-        self.step(Input::Tick);
-    }
-
-    fn step(&mut self, input: Input) {
-        let mut inputs = vec![input];
-        while let Some(input) = inputs.pop() {
-            for output in self.plane.step(self.now, input) {
-                match output {
-                    Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
-                    Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    fn rows(&self) -> usize {
-        self.plane.view().count(&KEY_VALUES, None)
-    }
-}
-
-#[test]
-fn the_rows_of_a_namespace_go_with_it_once_its_pods_are_gone() {
-    let mut alone = Alone::new();
-    for transaction in shop() {
-        alone.submit(transaction);
-    }
-    let bucket = Bucket::of_pod(alone.plane.view(), &"pod".into(), "stock").unwrap();
-    for thousand in 0..3 {
-        let pairs = (0..1000).map(|key| (format!("{thousand}-{key}"), Bytes::from("v"))).collect();
-        let prepared =
-            bucket.prepare(&ServerOptions::default(), alone.plane.view(), &KeyValueCall::Set(pairs), Rows::default());
-        let Ok(Prepared::Write { transaction, .. }) = prepared else { panic!("it is a write") };
-        alone.submit(transaction);
-    }
-    alone.submit(terminating());
-    (0..10).for_each(|_| alone.advance());
-    assert_eq!(alone.rows(), 3000, "a pod is there that may use them");
-    alone.submit(Transaction {
-        writes: vec![Write::Delete { key: ObjectKey::new(PODS, "shop", "till-0") }],
-        ..Transaction::default()
-    });
-    let before = alone.now.mono;
-    while alone.rows() > 0 {
-        alone.advance();
-    }
-    assert!(alone.now.mono.saturating_since(before) <= REMOVE_EVERY, "one removal follows the other");
-    (0..10).for_each(|_| alone.advance());
-    assert_eq!(alone.plane.removal.next_wakeup(), None, "there is nothing left to wait for");
 }
