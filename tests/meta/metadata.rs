@@ -41,7 +41,6 @@ pub(crate) struct Dependency {
     pub(crate) name: String,
     /// Only for tests, examples and benches.
     pub(crate) dev: bool,
-    pub(crate) optional: bool,
     /// From the registry or a path, never from a branch.
     pub(crate) source: Option<String>,
     pub(crate) requirement: String,
@@ -123,7 +122,6 @@ impl Dependency {
         Self {
             name: text(&value["name"]).to_owned(),
             dev: value["kind"] == "dev",
-            optional: value["optional"] == true,
             source: value["source"].as_str().map(str::to_owned),
             requirement: text(&value["req"]).to_owned(),
         }

@@ -10,13 +10,11 @@ const PURE: &[&str] = &[
     "coracle-cel",
     "coracle-controllers",
     "coracle-engine",
-    "coracle-guest-contract",
     "coracle-key-value",
     "coracle-kinds",
     "coracle-node",
     "coracle-raft",
     "coracle-runtime",
-    "coracle-runtime-simulated",
     "coracle-scheduler",
     "coracle-sim",
     "coracle-store",
@@ -55,7 +53,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-controllers", &["api", "base", "store"]),
     ("coracle-disk", &["base", "raft"]),
     ("coracle-engine", &["api", "apiserver", "base", "controllers", "raft", "scheduler", "store"]),
-    ("coracle-guest-contract", &["runtime"]),
     ("coracle-images", &["base", "disk", "runtime"]),
     ("coracle-key-value", &["api", "apiserver", "runtime", "store"]),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
@@ -65,24 +62,11 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-raft", &["base"]),
     ("coracle-runtime", &["api", "base"]),
     ("coracle-runtime-docker", &["api", "base", "disk", "probe", "runtime"]),
-    ("coracle-runtime-simulated", &["api", "base", "guest-contract", "runtime"]),
-    ("coracle-runtime-wasm", &["api", "base", "disk", "guest-contract", "images", "probe", "runtime"]),
+    ("coracle-runtime-wasm", &["api", "base", "disk", "images", "probe", "runtime"]),
     ("coracle-scheduler", &["api", "base", "store"]),
     (
         "coracle-sim",
-        &[
-            "api",
-            "apiserver",
-            "base",
-            "controllers",
-            "engine",
-            "node",
-            "raft",
-            "runtime",
-            "runtime-simulated",
-            "scheduler",
-            "store",
-        ],
+        &["api", "apiserver", "base", "controllers", "engine", "node", "raft", "runtime", "scheduler", "store"],
     ),
     ("coracle-store", &["api", "base", "raft"]),
     ("coracle-why", &["api", "base", "store"]),
@@ -118,11 +102,6 @@ const PURE_DEPENDENCIES: &[&str] = &[
 /// The simulator's additional dependencies: its scenarios are compared with expected text.
 const SIM_DEPENDENCIES: &[&str] = &["expect-test"];
 
-/// The pure crates that know WebAssembly, and their additional dependencies. wasmtime compiles and runs modules here; it opens no file and
-/// no socket.
-const WASM_PURE: &[&str] = &["coracle-guest-contract", "coracle-runtime-simulated"];
-const WASM_DEPENDENCIES: &[&str] = &["wasmparser", "wasmtime", "wat"];
-
 /// Async runtimes, sockets and clients: nothing pure may reach one, however indirectly.
 const IO: &[&str] = &[
     "async-std",
@@ -156,32 +135,14 @@ fn every_crate_knows_only_those_that_the_architecture_lets_it_know() {
 }
 
 #[test]
-fn the_simulation_has_real_guests_only_by_a_feature() {
-    for package in Metadata::read().members().filter(|package| package.name == "coracle-sim") {
-        for dependency in package.normal_dependencies() {
-            assert!(
-                (PURE.contains(&dependency.name.as_str()) && !is_wasm(&dependency.name))
-                    || PURE_DEPENDENCIES.contains(&dependency.name.as_str())
-                    || SIM_DEPENDENCIES.contains(&dependency.name.as_str())
-                    || dependency.optional,
-                "coracle-sim must have {} by a feature only",
-                dependency.name
-            );
-        }
-    }
-}
-
-#[test]
 fn pure_crates_use_values_and_codecs_of_the_registry_only() {
     for package in Metadata::read().members().filter(|package| PURE.contains(&package.name.as_str())) {
-        for dependency in package.normal_dependencies().filter(|dependency| !dependency.optional) {
+        for dependency in package.normal_dependencies() {
             let for_sim = package.name == "coracle-sim" && SIM_DEPENDENCIES.contains(&dependency.name.as_str());
-            let for_wasm = is_wasm(&package.name) && WASM_DEPENDENCIES.contains(&dependency.name.as_str());
             assert!(
                 dependency.name.starts_with("coracle-")
                     || PURE_DEPENDENCIES.contains(&dependency.name.as_str())
-                    || for_sim
-                    || for_wasm,
+                    || for_sim,
                 "{} must not use {}",
                 package.name,
                 dependency.name
@@ -195,16 +156,10 @@ fn pure_crates_reach_no_async_runtime_socket_or_client_however_indirectly() {
     let metadata = Metadata::read();
     for member in PURE {
         let built_from = metadata.built_from(member);
-        // The simulation has wasmtime by a feature.
-        let may_compile = is_wasm(member) || *member == "coracle-sim";
-        for io in IO.iter().filter(|io| !(may_compile && **io == "wasmtime")) {
+        for io in IO {
             assert!(!built_from.contains(io), "{member} is built from {io}");
         }
     }
-}
-
-fn is_wasm(package: &str) -> bool {
-    WASM_PURE.contains(&package)
 }
 
 /// Images are fetched, pushed and inspected without a runtime, and their tests build in seconds.

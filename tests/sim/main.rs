@@ -9,7 +9,6 @@ mod crashes;
 mod definitions;
 mod deletion;
 mod determinism;
-mod guests;
 mod jobs;
 mod members;
 mod members_swarm;

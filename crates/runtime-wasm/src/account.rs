@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coracle_guest_contract::exit::FuelExhausted;
-use coracle_guest_contract::virtual_core::{SLICE_FUEL_MAX, core_time};
-use coracle_guest_contract::{MemoryAccount, NodeMemory, PodMemory};
 use coracle_runtime::{Limits, Usage};
 
+use crate::exit::FuelExhausted;
+use crate::memory::{MemoryAccount, NodeMemory, PodMemory};
 use crate::priority;
 use crate::slices::Slicing;
+use crate::virtual_core::{SLICE_FUEL_MAX, core_time};
 
 use self::bucket::Bucket;
 use self::quota::Quota;

@@ -15,14 +15,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_guest_contract::code_size;
-use coracle_guest_contract::offers::{self, Calls};
 use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
 use tokio::sync::{OnceCell, watch};
 
 use self::machine_code::{CodeFiles, MachineCode};
 use self::queue::Queue;
+use crate::binary::code_size;
 use crate::engine::{Engines, Flavor, Metering};
+use crate::offers::{self, Calls};
 use crate::options::WasmOptions;
 use crate::program::{Code, Compiled, Program};
 

@@ -5,11 +5,11 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-use coracle_guest_contract::offers::Calls;
 use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig, Strategy};
 
 use crate::guest::Guest;
 use crate::linker;
+use crate::offers::Calls;
 use crate::permits::Permits;
 use crate::slices::Slicing;
 
@@ -177,9 +177,9 @@ fn compatibility(engine: &Engine) -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle_guest_contract::offers::{PACKAGES, Package};
 
     use super::*;
+    use crate::offers::{PACKAGES, Package};
 
     #[test]
     fn every_interface_on_offer_is_linked() {

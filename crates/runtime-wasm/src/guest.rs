@@ -3,7 +3,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use coracle_guest_contract::InstanceMemory;
 use coracle_runtime::{ContainerId, LogStream};
 use wasmtime::{Store, StoreContextMut, UpdateDeadline};
 use wasmtime_wasi::p1::WasiP1Ctx;
@@ -14,6 +13,7 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 use crate::account::Account;
 use crate::flow::{GuestIn, GuestOut};
 use crate::limiter::Limiter;
+use crate::memory::InstanceMemory;
 use crate::open_files::OpenFiles;
 use crate::outgoing::Outgoing;
 use crate::platform::Platform;

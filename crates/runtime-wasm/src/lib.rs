@@ -8,7 +8,7 @@
 //! The runtime decides nothing. Restarts, back-off, pull policy and phases are the agent's. And no guest ever reaches
 //! the operating system's network, a file outside of its pod's volumes, or a thread that is not a guest thread.
 //!
-//! - Ends: see `coracle_guest_contract::exit`. WASI has no signals: stopping ends a command at once (143), unless it imports `termination` of
+//! - Ends: see `exit.rs`. WASI has no signals: stopping ends a command at once (143), unless it imports `termination` of
 //!   `coracle:pod/lifecycle` and ends by itself. A service finishes its open requests and exits with 0. Killing is 137.
 //! - Limits: a guest beyond its memory limit ends as `OOMKilled`. CPU has time slices and a quota. Fuel uses a second
 //!   engine that counts instructions: a total ends the guest (`FuelExhausted`), and a rate pauses it.
@@ -22,16 +22,20 @@ mod open_files;
 mod options;
 
 mod account;
+mod memory;
 mod placement;
 mod priority;
 mod shutdown;
 mod slices;
 mod thread_time;
+mod virtual_core;
 mod wakes;
 
+mod binary;
 mod compiler;
 mod engine;
 mod linker;
+mod offers;
 mod program;
 
 mod exchange;
@@ -39,6 +43,7 @@ mod exit;
 mod filesystem;
 mod flow;
 mod guest;
+mod invocation;
 mod limiter;
 mod line;
 mod network;
@@ -52,6 +57,7 @@ mod stdio;
 mod surroundings;
 mod volume;
 
+mod absent;
 mod container;
 mod pod;
 mod probe;
@@ -64,8 +70,8 @@ mod shares;
 mod terminal;
 mod tools;
 
-pub use coracle_guest_contract::NodeMemory;
 pub use error::Error;
+pub use memory::NodeMemory;
 pub use options::{Placement, WasmOptions};
 pub use runtime::WasmRuntime;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_guest_contract::{InstanceMemory, MemoryExceeded};
+use crate::memory::{InstanceMemory, MemoryExceeded};
+
 use wasmtime::{ResourceLimiter as _, ResourceLimiterAsync};
 
 /// The longest wait. A killed guest ends within a time slice, unless a file call blocks it.

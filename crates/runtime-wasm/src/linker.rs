@@ -1,9 +1,8 @@
-//! The host functions that guests may import; `coracle_guest_contract::offers` names the interfaces.
+//! The host functions that guests may import; `offers.rs` names the interfaces.
 //!
 //! This module links WASI interface by interface, because wasmtime's complete sets include the operating system's sockets.
 //! No guest may reach such a socket. Also, each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
 
-use coracle_guest_contract::offers::Calls;
 use wasmtime::Engine;
 use wasmtime::component::{HasData, Linker, ResourceTable};
 use wasmtime_wasi::cli::{WasiCli, WasiCliView as _};
@@ -14,6 +13,7 @@ use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsView};
 use wasmtime_wasi::{WasiView as _, p1, p2, p3};
 
 use crate::guest::Guest;
+use crate::offers::Calls;
 use crate::{exit, filesystem, platform, sockets, surroundings};
 
 /// Tells the linker that the functions of `wasi:io` get the table of handles.

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_base::Timestamp;
-use coracle_guest_contract::NodeMemory;
 use coracle_images::{BuiltinImages, Registries};
+
+use crate::memory::NodeMemory;
 
 /// Where guests run, and by which clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,17 +5,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_guest_contract::{absent_exit, arguments, environment, working_dir};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, StorageUse,
     VolumeSource, canonical_image_name,
 };
 
+use crate::absent::absent_exit;
 use crate::account::{Account, PodAccount};
 use crate::container::{self, Container, Ending, Input, State};
 use crate::engine::Metering;
 use crate::exit;
 use crate::guest::{Environment, Stdio};
+use crate::invocation::{arguments, environment, working_dir};
 use crate::open_files;
 use crate::platform::Platform;
 use crate::shared::Shared;

@@ -3,10 +3,9 @@
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use coracle_guest_contract::has_start;
 use wasmtime::component::Component;
 use wasmtime::component::types::ComponentItem;
-use wasmtime::{Engine, Module};
+use wasmtime::{Engine, ExternType, Module};
 
 use crate::engine::Flavor;
 use crate::guest::Guest;
@@ -185,4 +184,12 @@ enum Version {
 /// The newest version present.
 fn version(has_2: bool, has_3: bool) -> Option<Version> {
     if has_3 { Some(Version::Wasi3) } else { has_2.then_some(Version::Wasi2) }
+}
+
+/// Checks that a core module exports the function `_start`.
+fn has_start(module: &Module) -> Result<(), String> {
+    if matches!(module.get_export("_start"), Some(ExternType::Func(_))) {
+        return Ok(());
+    }
+    Err("the module exports no function `_start`: it is a library, not a program".to_owned())
 }

@@ -9,8 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_guest_contract::offers::Calls;
-use coracle_guest_contract::{absent, code_size};
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore, files};
 use coracle_runtime::{
     ByteStream, Connecting, ImageError, OpenError, Opening, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
@@ -19,10 +17,13 @@ use coracle_runtime::{
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
+use crate::absent::absent;
+use crate::binary::code_size;
 use crate::compiler::{Compiler, LARGE};
 use crate::engine::Engines;
 use crate::error::Error;
 use crate::network::Side;
+use crate::offers::Calls;
 use crate::options::{Placement, WasmOptions};
 use crate::placement::{Inline, Spawner};
 use crate::pod::{self, PodWorker};

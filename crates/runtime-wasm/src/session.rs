@@ -5,7 +5,6 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_guest_contract::name_terminal;
 use coracle_runtime::{
     ByteReader, ByteWriter, LogStream, OpenError, ProbeResult, Resize, Session, SessionKind, SessionSpec,
 };
@@ -19,6 +18,7 @@ use crate::container::{self, Container, Ending, Input, Writers};
 use crate::exit;
 use crate::flow::{Attached, Flow, FromGuest, GuestIn, GuestOut, ToGuest};
 use crate::guest::Stdio;
+use crate::invocation::name_terminal;
 use crate::shared::Shared;
 use crate::slices::Sliced;
 use crate::terminal::{Keyboard, Screen, Terminal};

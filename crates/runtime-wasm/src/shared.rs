@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
-use coracle_guest_contract::NodeMemory;
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
     ContainerId, DiskUse, GUEST_ROOT_BYTES_MAX, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
@@ -14,6 +13,7 @@ use coracle_runtime::{
 
 use crate::compiler::Compiler;
 use crate::container::Container;
+use crate::memory::NodeMemory;
 use crate::network::Network;
 use crate::permits::Permits;
 use crate::placement::{Inline, Spawner};

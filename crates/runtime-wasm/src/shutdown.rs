@@ -36,12 +36,12 @@ mod tests {
     use std::sync::{Arc, mpsc};
     use std::task::Poll;
 
-    use coracle_guest_contract::NodeMemory;
     use coracle_runtime::Limits;
     use futures_util::FutureExt as _;
 
     use super::*;
     use crate::account::{Account, PodAccount};
+    use crate::memory::NodeMemory;
     use crate::slices::{self, Sliced, Ticker};
 
     #[tokio::test]

@@ -568,11 +568,11 @@ where
 mod tests {
     use std::sync::atomic::AtomicUsize;
 
-    use coracle_guest_contract::NodeMemory;
     use coracle_runtime::Limits;
 
     use super::*;
     use crate::exchange::Asked;
+    use crate::memory::NodeMemory;
     use crate::reuse::{Busy as _, Counted, Seen};
 
     /// Continues after all tasks that were woken earlier. (tokio's own `yield_now` waits for its next check of the clock.)

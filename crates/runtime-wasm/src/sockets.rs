@@ -17,10 +17,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_guest_contract::{MemoryAccount, MemoryExceeded};
 use coracle_runtime::{OpenError, RuntimeHost};
 use wasmtime::component::{HasData, Resource, ResourceTable};
 
+use crate::memory::{MemoryAccount, MemoryExceeded};
 use crate::network::{Network, PodNetwork};
 use crate::placement::Spawner;
 use crate::platform::Platform;

@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use cap_std::fs::{Dir, OpenOptions};
-use coracle_guest_contract::absolute;
 
+use crate::invocation::absolute;
 use crate::volume::{Access, Location, Mounts};
 
 /// The exit code of a failed `tar`.

@@ -14,13 +14,13 @@ use std::sync::{Arc, Mutex, Weak};
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions};
-use coracle_guest_contract::absolute;
 use coracle_images::files;
 use coracle_runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
 
 use self::mounts::MountedFile;
 pub(crate) use self::mounts::{Access, Location, Mounts, PATH_MAX};
 use self::root::Root;
+use crate::invocation::absolute;
 use crate::open_files::{OpenFiles, Permit};
 use crate::surroundings::Preopen;
 

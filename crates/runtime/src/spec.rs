@@ -16,7 +16,6 @@ use super::{ContainerId, Login, PullPolicy};
 /// for its container, by [`crate::ImageInfo::runtime`]. One OCI container makes the sandbox Docker's, and WebAssembly joins it.
 /// So the greatest variant in a pod owns the sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum RuntimeKind {
     /// WebAssembly modules and components.
     Wasm,

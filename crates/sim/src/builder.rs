@@ -6,8 +6,6 @@ use coracle_api::resources::{NAMESPACES, SERVICES};
 use coracle_api::{Method, ObjectKey, Request, UserInfo};
 use coracle_node::{Capacity, NodeConfig, RuntimeFeature};
 use coracle_raft::{Config, MemberId};
-#[cfg(feature = "wasm")]
-use coracle_runtime_simulated::SimulatedImages;
 use coracle_store::StoreOptions;
 use serde_json::json;
 
@@ -24,8 +22,6 @@ pub struct Builder {
     fake_nodes: usize,
     scripts: Vec<(String, Script)>,
     replay: Option<String>,
-    #[cfg(feature = "wasm")]
-    wasm: bool,
 }
 
 impl Builder {
@@ -43,15 +39,7 @@ impl Builder {
             trace_lines: trace::LINES,
             mutation: None,
         };
-        Builder {
-            settings,
-            nodes: 0,
-            fake_nodes: 0,
-            scripts: Vec::new(),
-            replay: None,
-            #[cfg(feature = "wasm")]
-            wasm: false,
-        }
+        Builder { settings, nodes: 0, fake_nodes: 0, scripts: Vec::new(), replay: None }
     }
 
     /// Adds nodes of four cores, `node-1` and on: their pods follow the scripts.
@@ -75,14 +63,6 @@ impl Builder {
     /// How containers of an image behave; without a script they run, are ready at once, and end when asked.
     pub fn script(mut self, image: &str, script: Script) -> Self {
         self.scripts.push((image.to_owned(), script));
-        self
-    }
-
-    /// Nodes run modules with wasmtime instead of following scripts: those that [`TestCluster::image`] and
-    /// [`crate::pod`] give them. Fake nodes still follow theirs.
-    #[cfg(feature = "wasm")]
-    pub fn wasm(mut self) -> Self {
-        self.wasm = true;
         self
     }
 
@@ -141,23 +121,15 @@ impl Builder {
         for (image, script) in self.scripts {
             cluster.world.script(&image, script);
         }
-        #[cfg(feature = "wasm")]
-        if self.wasm {
-            cluster.world.images = Some(SimulatedImages::new().expect("wasmtime runs on this machine"));
-        }
         cluster.run_until(|cluster| {
             let has =
                 |resource, namespace, name| cluster.view().object(&ObjectKey::new(resource, namespace, name)).is_some();
             has(NAMESPACES, "", "default") && has(SERVICES, "default", "kubernetes")
         });
-        #[cfg(feature = "wasm")]
-        let is_scripted = cluster.world.images.is_none();
-        #[cfg(not(feature = "wasm"))]
-        let is_scripted = true;
         for index in 1..=self.nodes {
             let mut config = NodeConfig::new(format!("node-{index}"));
             config.capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
-            config.pretends_volumes = is_scripted;
+            config.pretends_volumes = true;
             // A client cannot attach to a simulated container.
             config.runtimes.values_mut().for_each(|runtime| {
                 runtime.features.retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));

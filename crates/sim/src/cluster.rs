@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::history::{Access, History, Outcome, Ticket};
 use crate::world::{Flow, Origin, World};
-use crate::{Builder, Class, Manifest, Script, manifest, render};
+use crate::{Builder, Class, Script, manifest, render};
 
 /// Events after which a run that was to end is not going to.
 const STEPS_MAX: u64 = 20_000_000;
@@ -165,7 +165,7 @@ impl TestCluster {
 
     // Requests.
 
-    /// Applies YAML as `kubectl apply --server-side` does, a `pod`, or lines such as `deployment/web replicas=3 image=x`. A
+    /// Applies YAML as `kubectl apply --server-side` does, or lines such as `deployment/web replicas=3 image=x`. A
     /// line changes only the named fields of an existing object. Waits only until the names of a CustomResourceDefinition
     /// are accepted or refused.
     ///
@@ -173,13 +173,8 @@ impl TestCluster {
     ///
     /// When the text cannot be read, or the API server refuses.
     #[track_caller]
-    pub fn apply(&mut self, what: impl Into<Manifest>) {
-        let what = what.into();
-        #[cfg(feature = "wasm")]
-        for (name, bytes) in &what.images {
-            self.image(name, bytes);
-        }
-        for object in manifest::objects(&what.text) {
+    pub fn apply(&mut self, text: &str) {
+        for object in manifest::objects(text) {
             let request = manifest::request(self.view(), object);
             let (method, path) = (request.method, request.path.clone());
             let response = self.request(request);
@@ -195,20 +190,6 @@ impl TestCluster {
                         .is_some_and(|found| found.is_accepted() || found.conflict().is_some())
                 });
             }
-        }
-    }
-
-    /// Gives every node an image: a core module with `_start`, binary or text.
-    ///
-    /// # Panics
-    ///
-    /// When the nodes run no modules, the name is no image name, or the bytes are no WebAssembly.
-    #[cfg(feature = "wasm")]
-    #[track_caller]
-    pub fn image(&mut self, name: &str, module: impl AsRef<[u8]>) {
-        let images = self.world.images.as_ref().expect("the nodes run modules: build the cluster with `wasm`");
-        if let Err(error) = images.import(name, module.as_ref()) {
-            panic!("{error}");
         }
     }
 
@@ -441,18 +422,10 @@ impl TestCluster {
             "timeline" => self.world.timelines.pod(&key).map(render::timeline).unwrap_or_default(),
             "states" => self.world.timelines.pod(&key).map(render::states).unwrap_or_default(),
             "events" => render::events(self.view(), &key),
-            "logs" => self.logs(&key),
             "conditions" => render::conditions(self.view(), &key),
             "pods" => render::pods(self.view(), Some(&key)),
             _ => panic!("there is no text {what:?} about {object}"),
         }
-    }
-
-    /// Both outputs of the pod's most recently started container.
-    fn logs(&self, pod: &ObjectKey) -> String {
-        let run = self.world.timelines.pod(pod).and_then(|timeline| timeline.runs.last());
-        let seat = run.and_then(|run| self.world.seats.get(&run.node));
-        run.zip(seat).map(|(run, seat)| seat.logs.read(&run.id)).unwrap_or_default()
     }
 }
 

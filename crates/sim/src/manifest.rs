@@ -4,59 +4,6 @@ use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo, 
 use coracle_store::View;
 use serde_json::{Value, json};
 
-/// A test's manifest: its text and its images.
-#[derive(Clone, Debug, Default)]
-pub struct Manifest {
-    pub(crate) text: String,
-    #[cfg(feature = "wasm")]
-    pub(crate) images: Vec<(String, Vec<u8>)>,
-}
-
-impl From<&str> for Manifest {
-    fn from(text: &str) -> Self {
-        Self {
-            text: text.to_owned(),
-            #[cfg(feature = "wasm")]
-            images: Vec::new(),
-        }
-    }
-}
-
-impl From<&String> for Manifest {
-    fn from(text: &String) -> Self {
-        text.as_str().into()
-    }
-}
-
-/// A pod of one container, whose image has the pod's name.
-#[cfg(feature = "wasm")]
-pub fn pod(name: &str) -> Manifest {
-    Manifest { text: format!("pod/{name} image={name}"), images: Vec::new() }
-}
-
-#[cfg(feature = "wasm")]
-impl Manifest {
-    /// The pod's program: a core module with `_start`, binary or text.
-    ///
-    /// # Panics
-    ///
-    /// When it is not a [`pod`].
-    #[must_use]
-    pub fn wasm(mut self, module: impl AsRef<[u8]>) -> Self {
-        let (_, image) = self.text.rsplit_once("image=").expect("a pod names its image");
-        let image = image.split_whitespace().next().unwrap_or_default().to_owned();
-        self.images.push((image, module.as_ref().to_vec()));
-        self
-    }
-
-    /// Sets a field as a line of [`TestCluster::apply`](crate::TestCluster::apply) does: `restartPolicy`, `Never`.
-    #[must_use]
-    pub fn with(mut self, field: &str, value: &str) -> Self {
-        self.text = format!("{} {field}={value}", self.text);
-        self
-    }
-}
-
 /// The resource of any of its names: plural, singular, short name or kind.
 #[track_caller]
 pub(crate) fn resource(view: &View, name: &str) -> Resource {

@@ -4,13 +4,11 @@
 //! decides anything about Kubernetes: inputs go to the machines, and the world simulates their outputs.
 
 mod event_writer;
-mod logs;
 mod member;
 mod mutant;
 mod node;
 mod request;
 mod restore;
-mod runtime;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -213,9 +211,6 @@ pub(crate) struct World {
     pub(crate) scripts: BTreeMap<String, Script>,
     /// How webhooks answer, by name.
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
-    /// The modules that nodes run; `None`: their containers follow scripts.
-    #[cfg(feature = "wasm")]
-    pub(crate) images: Option<coracle_runtime_simulated::SimulatedImages>,
     pub(crate) history: History,
     pub(crate) timelines: Timelines,
     pub(crate) trace: Trace,
@@ -264,8 +259,6 @@ impl World {
             seats: BTreeMap::new(),
             scripts: BTreeMap::new(),
             webhooks: BTreeMap::new(),
-            #[cfg(feature = "wasm")]
-            images: None,
             history: History::default(),
             timelines: Timelines::default(),
             trace: Trace::keeping(trace_lines),

@@ -88,7 +88,7 @@ impl RuntimeHost for Part {
     fn event(&self, event: RuntimeEvent) {
         let told = match self.runtime {
             RuntimeKind::Container => Some(self.known.guests.told_by_docker(event)),
-            _ => self.known.guests.told_by_wasm(event),
+            RuntimeKind::Wasm => self.known.guests.told_by_wasm(event),
         };
         let Some(mut event) = told else { return };
         match &mut event {
@@ -174,7 +174,7 @@ impl Runtimes {
     fn runtime(&self, kind: RuntimeKind) -> &dyn Runtime {
         match kind {
             RuntimeKind::Container => &*self.docker,
-            _ => &*self.wasm,
+            RuntimeKind::Wasm => &*self.wasm,
         }
     }
 

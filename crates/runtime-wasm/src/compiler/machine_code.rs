@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use coracle_guest_contract::{is_component, not_wasm};
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
 use wasmtime::component::Component;
 use wasmtime::{Engine, Module, Precompiled};
 
+use crate::binary::is_component;
 use crate::engine::Flavor;
 use crate::priority;
 use crate::program::Compiled;
@@ -120,4 +120,9 @@ impl CodeFiles {
             }
         }
     }
+}
+
+/// The sentence for an image that wasmtime refuses to compile.
+fn not_wasm(error: wasmtime::Error) -> String {
+    format!("the image is not valid WebAssembly: {error:#}")
 }

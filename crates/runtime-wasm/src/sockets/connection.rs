@@ -7,11 +7,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use coracle_guest_contract::Held;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::task::JoinHandle;
 
 use super::{BUFFER, Fault};
+use crate::memory::Held;
 use crate::placement::Spawner;
 
 /// How long the last written bytes may take to drain after the guest has closed the connection.

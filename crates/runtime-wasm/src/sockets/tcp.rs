@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use coracle_guest_contract::{Held, MemoryAccount};
 use coracle_runtime::{ByteStream, Destination, OpenError};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc::error::TrySendError;
@@ -17,6 +16,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::connection::{Reader, Stream, Writer, split};
 use super::{ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, Fault, GuestNetwork, is_remote};
+use crate::memory::{Held, MemoryAccount};
 use crate::network::{Claim, Holder, Side, sides};
 use crate::pipe::Inside;
 
@@ -370,10 +370,10 @@ impl TcpSocket {
 
 #[cfg(test)]
 mod tests {
-    use coracle_guest_contract::NodeMemory;
     use futures_util::FutureExt as _;
 
     use super::*;
+    use crate::memory::NodeMemory;
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_waits_a_while_for_a_place_where_as_many_wait_as_may() {

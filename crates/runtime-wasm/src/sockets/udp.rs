@@ -8,13 +8,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_guest_contract::Held;
 use coracle_runtime::ByteStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 use super::{Family, Fault, GuestNetwork, is_remote};
+use crate::memory::Held;
 use crate::network::{Claim, Holder, Side, sides};
 
 /// The largest datagram: 64 KiB minus the IP and UDP headers.

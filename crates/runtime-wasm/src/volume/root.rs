@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coracle_guest_contract::absolute;
 use coracle_runtime::ContainerSpec;
 
 use super::{Access, Folder, Mounts};
+use crate::invocation::absolute;
 use crate::open_files::OpenFiles;
 use crate::surroundings::Preopen;
 

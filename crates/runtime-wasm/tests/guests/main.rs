@@ -10,8 +10,8 @@ mod platform;
 #[expect(dead_code, reason = "the tests of `coracle-images` use all of it")]
 mod registry;
 mod services;
-mod simulated;
 mod sockets;
+mod standard_library;
 mod support;
 mod terminal;
 mod wasi3;

@@ -13,7 +13,8 @@ pub(crate) const PROGRAMS: [&str; 3] = ["wasi1", "wasi2", "wasi3"];
 
 pub(crate) fn world() -> World {
     let world = World::new();
-    let programs = [crate::simulated::everything().to_vec(), component("hostile"), crate::wasi3::guest("command")];
+    let programs =
+        [crate::standard_library::everything().to_vec(), component("hostile"), crate::wasi3::guest("command")];
     for (name, program) in PROGRAMS.into_iter().zip(programs) {
         world.runtime.import(name, &program).unwrap();
     }

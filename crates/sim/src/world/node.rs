@@ -6,14 +6,13 @@ use coracle_api::resources::NODES;
 use coracle_api::{ObjectKey, Request, Response, Revision, WatchEvent};
 use coracle_base::Instant;
 use coracle_engine::Input as BrainInput;
+use coracle_node::fake::FakeRuntime;
 use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_store::View;
 
 use super::event_writer::EventWriter;
-use super::logs::Logs;
 use super::request::{Flow, Origin, unavailable};
-use super::runtime::Runtime;
 use super::{Event, World};
 use crate::disk::{LATENCY, latency};
 
@@ -29,8 +28,7 @@ pub(crate) struct Seat {
     /// Counts the starts of the agent and of its runtime. Events of an earlier start are dropped.
     starts: u64,
     power: u64,
-    runtime: Runtime,
-    pub(crate) logs: Logs,
+    runtime: FakeRuntime,
     events: EventWriter,
     /// Whether it can reach the API server.
     connected: bool,
@@ -69,7 +67,7 @@ impl World {
         {
             config.pod_range = (network, prefix);
         }
-        let mut runtime = self.runtime(&config);
+        let mut runtime = FakeRuntime::new();
         for (image, script) in &self.scripts {
             runtime.script(image, script.clone());
         }
@@ -80,7 +78,6 @@ impl World {
             starts: 0,
             power: 0,
             runtime,
-            logs: Logs::default(),
             events: EventWriter::default(),
             connected: true,
             member,
@@ -120,24 +117,17 @@ impl World {
         self.reconnect(node);
     }
 
-    /// The agent's process ends; containers go on as Docker's would, or end with it as guests do.
+    /// The agent's process ends; containers go on as Docker's would.
     pub(crate) fn stop_agent(&mut self, node: &str) {
         assert!(self.seat(node).agent.take().is_some(), "{node} does not run");
         self.timers.remove(&node.to_owned());
         let member = self.seat(node).member;
         self.members[member].feed.remove(node);
-        if self.seat(node).runtime.ends_with_agent() {
-            self.lose_containers(node);
-        }
     }
 
     /// The whole node goes: agent, runtime, containers, and unsynced writes.
     pub(crate) fn kill_node(&mut self, node: &str) {
         self.stop_agent(node);
-        self.lose_containers(node);
-    }
-
-    fn lose_containers(&mut self, node: &str) {
         let seat = self.seat(node);
         seat.power += 1;
         seat.runtime.lose_containers();
@@ -247,7 +237,6 @@ impl World {
     }
 
     pub(super) fn tick_node(&mut self, node: &str) {
-        self.run_guests(node);
         let now = self.now.mono;
         if self.seat(node).agent.as_ref().and_then(NodeAgent::next_wakeup).is_some_and(|due| due <= now) {
             self.step_node(node, Input::Tick);
@@ -256,26 +245,8 @@ impl World {
         }
     }
 
-    /// Gives the guests that are due their turns.
-    fn run_guests(&mut self, node: &str) {
-        let now = self.now;
-        let Self { seats, trace, .. } = self;
-        let Some(seat) = seats.get_mut(node) else { return };
-        let (events, output) = seat.runtime.run(now);
-        for (container, bytes) in output {
-            seat.logs.append(&container, &bytes);
-            trace.bytes(&bytes);
-        }
-        let power = seat.power;
-        for event in events {
-            self.schedule(Duration::ZERO, Event::Runtime { node: node.to_owned(), power, event, later: false });
-        }
-    }
-
     fn set_timer(&mut self, node: &str) {
-        let seat = self.seat(node);
-        let due = [seat.agent.as_ref().and_then(NodeAgent::next_wakeup), seat.runtime.next_wakeup()];
-        match due.into_iter().flatten().min() {
+        match self.seat(node).agent.as_ref().and_then(NodeAgent::next_wakeup) {
             Some(due) => self.timers.set(node.to_owned(), due.max(Instant::ZERO)),
             None => self.timers.remove(&node.to_owned()),
         }
@@ -308,7 +279,6 @@ impl World {
         if seat.power != power || !seat.runtime.is_current(&event) {
             return;
         }
-        let event = seat.logs.explain(event);
         let started = matches!(event, RuntimeEvent::ContainerStarted { result: Ok(()), .. });
         self.totals.add(crate::Class::Containers, u64::from(started));
         self.timelines.runtime(self.now.mono, node, &event);

@@ -6,22 +6,12 @@ use std::sync::LazyLock;
 use coracle_test_targets::needs_wasm_targets;
 
 use super::*;
+use crate::support::component::program;
 
 mod scale_to_zero;
 
-/// The program that the runtime's own tests run.
-fn program() -> Vec<u8> {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../runtime-wasm/tests/programs/sockets.rs");
-    let folder = tempfile::tempdir().unwrap();
-    let built = folder.path().join("sockets.wasm");
-    let flags = ["--edition", "2024", "--target", "wasm32-wasip2", "-C", "opt-level=1", "-C", "strip=symbols"];
-    let status = Command::new("rustc").args(flags).arg(source).arg("-o").arg(&built).status().unwrap();
-    assert!(status.success(), "the program does not build");
-    std::fs::read(built).unwrap()
-}
-
 async fn cluster() -> Cluster {
-    static SOCKETS: LazyLock<Vec<u8>> = LazyLock::new(program);
+    static SOCKETS: LazyLock<Vec<u8>> = LazyLock::new(|| program("sockets", "wasm32-wasip2"));
     virtual_cluster().nodes(1).image("example.com/sockets:1", SOCKETS.clone()).start().await.unwrap()
 }
 

@@ -10,22 +10,23 @@ use std::collections::BTreeSet;
 use wasmparser::component_types::{ComponentAnyTypeId, ComponentEntityType};
 use wasmparser::{Parser, Payload, ValidPayload, Validator, WasmFeatures};
 
-use crate::program::is_component;
+use crate::binary::is_component;
 
 /// A package of interfaces on offer.
 #[derive(Debug)]
-pub struct Package {
+pub(crate) struct Package {
     /// The name, as in `wasi:cli`.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     /// The version that is linked; empty: the interfaces have none.
-    pub version: &'static str,
+    pub(crate) version: &'static str,
     /// The names of the interfaces.
-    pub interfaces: &'static [&'static str],
+    pub(crate) interfaces: &'static [&'static str],
 }
 
+#[cfg(test)]
 impl Package {
     /// The names under which components import the interfaces, as in `wasi:cli/exit@0.2.12`.
-    pub fn imports(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn imports(&self) -> impl Iterator<Item = String> {
         self.interfaces.iter().map(|interface| with_version(&format!("{}/{interface}", self.name), self.version))
     }
 }
@@ -33,7 +34,7 @@ impl Package {
 /// Whether a guest may be in several calls at once, as guests of WASI 0.3 are. The support for it costs a fifth of the time of a short
 /// call, so other guests run without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Calls {
+pub(crate) enum Calls {
     /// One call at a time.
     Single,
     /// Several calls at once.
@@ -41,7 +42,7 @@ pub enum Calls {
 }
 
 /// The interfaces that components may import.
-pub const PACKAGES: &[Package] = &[
+pub(crate) const PACKAGES: &[Package] = &[
     Package { name: "coracle:pod", version: "0.1.0", interfaces: &["lifecycle"] },
     Package { name: "coracle:pod", version: "0.3.0", interfaces: &["lifecycle"] },
     Package {
@@ -136,7 +137,7 @@ const TOLD_MAX: usize = 4;
 /// # Errors
 ///
 /// The sentence names the missing imports, each with the nearest interface on offer.
-pub fn check(binary: &[u8]) -> Result<(), String> {
+pub(crate) fn check(binary: &[u8]) -> Result<(), String> {
     let missing = if is_component(binary) { of_component(binary) } else { of_module(binary) };
     let missing = missing.unwrap_or_default();
     if missing.is_empty() {
@@ -151,7 +152,7 @@ pub fn check(binary: &[u8]) -> Result<(), String> {
 }
 
 /// How a program is called. One that imports from WASI 0.3 or has asynchronous functions may be in several calls at once.
-pub fn calls(binary: &[u8]) -> Calls {
+pub(crate) fn calls(binary: &[u8]) -> Calls {
     let is_single = !is_component(binary) || is_synchronous(binary).unwrap_or(false);
     if is_single { Calls::Single } else { Calls::Concurrent }
 }

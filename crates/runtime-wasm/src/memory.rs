@@ -20,7 +20,7 @@ const UNLIMITED: u64 = u64::MAX;
 
 /// The memory that the containers of one pod hold, and its limit. The default has no limit.
 #[derive(Debug)]
-pub struct PodMemory {
+pub(crate) struct PodMemory {
     limit: AtomicU64,
     used: AtomicU64,
 }
@@ -33,7 +33,7 @@ impl Default for PodMemory {
 
 /// The memory that the instances of one container hold, and its limit.
 #[derive(Debug)]
-pub struct MemoryAccount {
+pub(crate) struct MemoryAccount {
     limit: AtomicU64,
     used: AtomicU64,
     request: AtomicU64,
@@ -54,7 +54,7 @@ impl fmt::Debug for Kill {
 
 /// A guest wanted more memory than a limit allows. As the error of an instance it ends the guest at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MemoryExceeded {
+pub(crate) enum MemoryExceeded {
     /// The container's own limit.
     #[error("memory limit of {limit} bytes exceeded")]
     Container {
@@ -102,7 +102,7 @@ fn reserve(used: &AtomicU64, limit: u64, bytes: u64) -> bool {
 
 impl MemoryAccount {
     /// No memory in use, and at most `limit` bytes. `None`: only the node's limit holds.
-    pub fn new(limit: Option<u64>, node: Arc<NodeMemory>) -> Self {
+    pub(crate) fn new(limit: Option<u64>, node: Arc<NodeMemory>) -> Self {
         Self {
             limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)),
             used: AtomicU64::new(0),
@@ -115,7 +115,7 @@ impl MemoryAccount {
     }
 
     /// The account of a new container of a pod. The pod takes the shared limit, unless its other containers hold more.
-    pub fn in_pod(limits: &Limits, pod: Arc<PodMemory>, node: Arc<NodeMemory>) -> Self {
+    pub(crate) fn in_pod(limits: &Limits, pod: Arc<PodMemory>, node: Arc<NodeMemory>) -> Self {
         let account = Self { pod, request: AtomicU64::new(limits.memory_request), ..Self::new(limits.memory, node) };
         // The resize of those other containers reports the refusal, and tries again.
         let _ = account.resize(limits);
@@ -127,7 +127,7 @@ impl MemoryAccount {
     /// # Errors
     ///
     /// When one of them is below its use. Neither changes then.
-    pub fn resize(&self, limits: &Limits) -> Result<(), String> {
+    pub(crate) fn resize(&self, limits: &Limits) -> Result<(), String> {
         check_memory_limit("container", limits.memory, self.used())?;
         check_memory_limit("pod", limits.shared.memory, self.pod.used.load(Ordering::Relaxed))?;
         self.request.store(limits.memory_request, Ordering::Relaxed);
@@ -137,26 +137,26 @@ impl MemoryAccount {
     }
 
     /// The limit in bytes.
-    pub fn limit(&self) -> Option<u64> {
+    pub(crate) fn limit(&self) -> Option<u64> {
         Some(self.limit.load(Ordering::Relaxed)).filter(|limit| *limit != UNLIMITED)
     }
 
     /// The bytes in use.
-    pub fn used(&self) -> u64 {
+    pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 
     /// Lets the node kill the container when the guests' memory is used up. `kill` must only ask for the end, and not wait.
     ///
     /// A container without this call ends only when its own growth fails.
-    pub fn on_kill(self: &Arc<Self>, kill: impl Fn() + Send + Sync + 'static) {
+    pub(crate) fn on_kill(self: &Arc<Self>, kill: impl Fn() + Send + Sync + 'static) {
         if self.kill.set(Kill(Box::new(kill))).is_ok() {
             self.node.add(self);
         }
     }
 
     /// Why the node killed the container, if it did.
-    pub fn killed(&self) -> Option<MemoryExceeded> {
+    pub(crate) fn killed(&self) -> Option<MemoryExceeded> {
         self.killed.get().copied()
     }
 
@@ -192,7 +192,7 @@ impl MemoryAccount {
     /// # Errors
     ///
     /// When a limit does not allow them.
-    pub fn hold(self: &Arc<Self>, bytes: usize) -> Result<Held, MemoryExceeded> {
+    pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Result<Held, MemoryExceeded> {
         let bytes = bytes as u64;
         // The callers cannot wait for a killed guest, and their buffers are small.
         self.grow(bytes, true)?;
@@ -208,7 +208,7 @@ impl MemoryAccount {
 
 /// Bytes that this process holds for a container. Dropping it gives them back to the account.
 #[derive(Debug)]
-pub struct Held {
+pub(crate) struct Held {
     account: Arc<MemoryAccount>,
     bytes: u64,
 }
@@ -221,7 +221,7 @@ impl Drop for Held {
 
 /// The memory of one instance, as wasmtime's limiter of its store. Dropping it gives the memory back to the account.
 #[derive(Debug)]
-pub struct InstanceMemory {
+pub(crate) struct InstanceMemory {
     account: Arc<MemoryAccount>,
     held: u64,
     /// The growth that was allowed last: wasmtime may tell that it failed after all.
@@ -230,7 +230,7 @@ pub struct InstanceMemory {
 
 impl InstanceMemory {
     /// An instance without memory yet.
-    pub fn new(account: Arc<MemoryAccount>) -> Self {
+    pub(crate) fn new(account: Arc<MemoryAccount>) -> Self {
         Self { account, held: 0, last: 0 }
     }
 

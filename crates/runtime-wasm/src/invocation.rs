@@ -9,7 +9,7 @@ const TERM: (&str, &str) = ("TERM", "xterm");
 ///
 /// The container's `command` and `args` replace the image's `entrypoint` and `cmd` as in Kubernetes. Where neither names the program, its
 /// name is that of the container, because programs expect a first argument.
-pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) -> Vec<String> {
+pub(crate) fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) -> Vec<String> {
     let program = match (spec.command.as_slice(), entrypoint) {
         ([], []) => std::slice::from_ref(&spec.id.container),
         ([], entrypoint) => entrypoint,
@@ -20,12 +20,12 @@ pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) ->
 }
 
 /// The working directory that the container or else its image names, as an [`absolute`] path. `None`: neither names one, and it is `/`.
-pub fn working_dir(spec: &ContainerSpec, of_image: &str) -> Option<String> {
+pub(crate) fn working_dir(spec: &ContainerSpec, of_image: &str) -> Option<String> {
     spec.working_dir.as_deref().into_iter().chain([of_image]).find(|dir| !dir.is_empty()).map(absolute)
 }
 
 /// A guest's path from its root, without `.`, `..` and empty parts.
-pub fn absolute(path: &str) -> String {
+pub(crate) fn absolute(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {
         match part {
@@ -39,7 +39,7 @@ pub fn absolute(path: &str) -> String {
 
 /// The variables of a container's program: `HOSTNAME`, which container runtimes set, those of the image (`NAME=value`), and those of the
 /// container, which replace the others of the same name. `PWD` names a `workingDir`, because wasi-libc starts every program in `/`.
-pub fn environment(spec: &ContainerSpec, sandbox: &Sandbox, image: &[String]) -> Vec<(String, String)> {
+pub(crate) fn environment(spec: &ContainerSpec, sandbox: &Sandbox, image: &[String]) -> Vec<(String, String)> {
     let mut env = vec![("HOSTNAME".to_owned(), sandbox.hostname.clone())];
     env.extend(image.iter().filter_map(|text| text.split_once('=')).map(|(n, v)| (n.to_owned(), v.to_owned())));
     if let Some(dir) = working_dir(spec, "") {
@@ -55,7 +55,7 @@ pub fn environment(spec: &ContainerSpec, sandbox: &Sandbox, image: &[String]) ->
 }
 
 /// Sets `TERM` for a program with a terminal, unless the variable is there.
-pub fn name_terminal(env: &mut Vec<(String, String)>) {
+pub(crate) fn name_terminal(env: &mut Vec<(String, String)>) {
     if env.iter().all(|(name, _)| name != TERM.0) {
         env.push((TERM.0.to_owned(), TERM.1.to_owned()));
     }

@@ -5,7 +5,7 @@ use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeCommand, Runtime
 use crate::exit;
 
 /// Answers a command about a pod without a sandbox. `None`: the command names no pod, or makes or removes the sandbox itself.
-pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
+pub(crate) fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
     let missing = || "the pod has no sandbox".to_owned();
     Some(match command {
         RuntimeCommand::WriteVolume { pod, volume, .. } => {
@@ -33,7 +33,7 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
 }
 
 /// The end of a container that the runtime does not have, with the kubelet's reason for a lost container.
-pub fn absent_exit(id: ContainerId) -> RuntimeEvent {
+pub(crate) fn absent_exit(id: ContainerId) -> RuntimeEvent {
     let reason = Some("ContainerStatusUnknown".to_owned());
     let message = Some("the container is not there".to_owned());
     RuntimeEvent::ContainerExited { id, exit: Exit { reason, message, ..exit::killed() } }

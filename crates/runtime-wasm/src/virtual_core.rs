@@ -8,11 +8,11 @@ use std::time::Duration;
 /// program takes milliseconds.
 const FUEL_A_MICROSECOND: u64 = 10;
 /// Instructions that a virtual core carries out in a second.
-pub const FUEL_A_SECOND: u64 = FUEL_A_MICROSECOND * 1_000_000;
+pub(crate) const FUEL_A_SECOND: u64 = FUEL_A_MICROSECOND * 1_000_000;
 /// The longest turn of a guest in instructions. It takes ten milliseconds, after which a spinning guest can be stopped.
-pub const SLICE_FUEL_MAX: u64 = FUEL_A_SECOND / 100;
+pub(crate) const SLICE_FUEL_MAX: u64 = FUEL_A_SECOND / 100;
 
 /// The time that a virtual core takes for `fuel` instructions.
-pub fn core_time(fuel: u64) -> Duration {
+pub(crate) fn core_time(fuel: u64) -> Duration {
     Duration::from_nanos(fuel.saturating_mul(1_000 / FUEL_A_MICROSECOND))
 }

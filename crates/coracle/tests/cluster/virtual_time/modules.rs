@@ -1,0 +1,227 @@
+//! Core modules in a whole cluster: their volumes, their variables, their share of a virtual core, and their seeded randomness.
+
+use coracle_test_targets::needs_wasm_targets;
+
+use super::*;
+use crate::support::component::program;
+
+/// Grows by 16 pages (1 MiB) `steps` times, and then sleeps for a day.
+fn grows(steps: u32) -> String {
+    format!(
+        r#"(module
+            (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
+            (memory (export "memory") 1)
+            (func (export "_start") (local $i i32)
+                (loop $again
+                    (if (i32.eq (memory.grow (i32.const 16)) (i32.const -1)) (then unreachable))
+                    (local.set $i (i32.add (local.get $i) (i32.const 1)))
+                    (br_if $again (i32.lt_u (local.get $i) (i32.const {steps}))))
+                (i64.store (i32.const 24) (i64.const 86400000000000))
+                (drop (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)))))"#
+    )
+}
+
+/// Runs this many million instructions, and ends.
+fn counts(millions: u32) -> String {
+    format!(
+        r#"(module (func (export "_start") (local $i i32)
+            (loop $again
+                (local.set $i (i32.add (local.get $i) (i32.const 1)))
+                (br_if $again (i32.lt_u (local.get $i) (i32.const {turns}))))))"#,
+        // The loop's body takes eight instructions.
+        turns = millions * 1_000_000 / 8,
+    )
+}
+
+/// Prints its environment, and the file `greeting` of its first volume.
+const READS: &str = r#"(module
+    (import "wasi_snapshot_preview1" "environ_sizes_get" (func $sizes (param i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "environ_get" (func $environ (param i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "path_open"
+        (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "fd_read" (func $read (param i32 i32 i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
+    (memory (export "memory") 1)
+    (data (i32.const 64) "greeting")
+    (data (i32.const 80) "\n")
+    (func $print (param $at i32) (param $len i32)
+        (i32.store (i32.const 0) (local.get $at))
+        (i32.store (i32.const 4) (local.get $len))
+        (i32.store (i32.const 8) (i32.const 80))
+        (i32.store (i32.const 12) (i32.const 1))
+        (if (call $write (i32.const 1) (i32.const 0) (i32.const 2) (i32.const 16)) (then unreachable)))
+    (func $length (param $at i32) (result i32) (local $len i32)
+        (loop $more
+            (if (i32.load8_u (i32.add (local.get $at) (local.get $len)))
+                (then (local.set $len (i32.add (local.get $len) (i32.const 1))) (br $more))))
+        (local.get $len))
+    (func (export "_start") (local $i i32) (local $count i32) (local $text i32)
+        (if (call $sizes (i32.const 32) (i32.const 36)) (then unreachable))
+        (if (call $environ (i32.const 1024) (i32.const 4096)) (then unreachable))
+        (local.set $count (i32.load (i32.const 32)))
+        (loop $next
+            (local.set $text (i32.load (i32.add (i32.const 1024) (i32.mul (local.get $i) (i32.const 4)))))
+            ;; Of the variables only GREETING and HOSTNAME: the others are the Services of the namespace.
+            (if (i32.or (i32.eq (i32.load8_u (local.get $text)) (i32.const 71))
+                        (i32.eq (i32.load8_u (local.get $text)) (i32.const 72)))
+                (then (call $print (local.get $text) (call $length (local.get $text)))))
+            (local.set $i (i32.add (local.get $i) (i32.const 1)))
+            (br_if $next (i32.lt_u (local.get $i) (local.get $count))))
+        (if (call $open (i32.const 4) (i32.const 0) (i32.const 64) (i32.const 8) (i32.const 0)
+                (i64.const 2) (i64.const 0) (i32.const 0) (i32.const 40)) (then unreachable))
+        (i32.store (i32.const 0) (i32.const 8192))
+        (i32.store (i32.const 4) (i32.const 256))
+        (if (call $read (i32.load (i32.const 40)) (i32.const 0) (i32.const 1) (i32.const 16)) (then unreachable))
+        (call $print (i32.const 8192) (i32.load (i32.const 16)))))"#;
+
+/// Writes the file `greeting` into its first volume.
+const WRITES: &str = r#"(module
+    (import "wasi_snapshot_preview1" "path_open"
+        (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
+    (memory (export "memory") 1)
+    (data (i32.const 64) "greeting")
+    (data (i32.const 128) "hello from another container")
+    (func (export "_start")
+        (if (call $open (i32.const 4) (i32.const 0) (i32.const 64) (i32.const 8) (i32.const 1)
+                (i64.const 64) (i64.const 0) (i32.const 0) (i32.const 40)) (then unreachable))
+        (i32.store (i32.const 0) (i32.const 128))
+        (i32.store (i32.const 4) (i32.const 28))
+        (if (call $write (i32.load (i32.const 40)) (i32.const 0) (i32.const 1) (i32.const 16)) (then unreachable))))"#;
+
+async fn start(images: &[(&str, &str)]) -> Cluster {
+    let cluster = virtual_cluster().nodes(1).start().await.unwrap();
+    for (name, text) in images {
+        cluster.add_image(name, text.as_bytes()).unwrap();
+    }
+    cluster
+}
+
+/// Creates a pod that never restarts. `spec` has its other fields, in YAML's flow style.
+async fn run(cluster: &Cluster, name: &str, spec: &str) {
+    let pod =
+        format!("{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{restartPolicy: Never, {spec}}}}}");
+    cluster.apply(&pod).await.unwrap();
+}
+
+/// Waits until a pod has a phase, and returns the whole seconds that this took.
+async fn seconds_until(cluster: &Cluster, name: &str, phase: &str) -> u64 {
+    let started = cluster.now();
+    cluster.wait_for(&format!("pod/{name}"), &format!("phase={phase}"), Duration::from_hours(2)).await.unwrap();
+    cluster.now().duration_since(started).unwrap().as_secs()
+}
+
+async fn log(cluster: &Cluster, name: &str) -> String {
+    let request = Request::new(Method::Get, format!("/api/v1/namespaces/default/pods/{name}/log"), UserInfo::default());
+    String::from_utf8(cluster.request(request).await.bytes().to_vec()).unwrap()
+}
+
+const WORDS: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: words}, data: {greeting: hello from a file}}";
+
+#[tokio::test(start_paused = true)]
+async fn a_guest_reads_its_config_map_and_its_environment() {
+    let cluster = start(&[("reads", READS)]).await;
+    cluster.apply(WORDS).await.unwrap();
+    let spec = "volumes: [{name: words, configMap: {name: words}}],
+        containers: [{
+            name: c, image: reads, volumeMounts: [{name: words, mountPath: /words}],
+            env: [{name: GREETING, valueFrom: {configMapKeyRef: {name: words, key: greeting}}}]}]";
+    run(&cluster, "reads", spec).await;
+    seconds_until(&cluster, "reads", "Succeeded").await;
+    assert_eq!(log(&cluster, "reads").await, "HOSTNAME=reads\nGREETING=hello from a file\nhello from a file\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_share_an_empty_dir() {
+    let cluster = start(&[("reads", READS), ("writes", WRITES)]).await;
+    let spec = "volumes: [{name: shared, emptyDir: {}}],
+        initContainers: [{name: first, image: writes, volumeMounts: [{name: shared, mountPath: /out}]}],
+        containers: [{name: c, image: reads, volumeMounts: [{name: shared, mountPath: /in, readOnly: true}]}]";
+    run(&cluster, "shares", spec).await;
+    seconds_until(&cluster, "shares", "Succeeded").await;
+    assert_eq!(log(&cluster, "shares").await, "HOSTNAME=shares\nhello from another container\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_config_map_is_only_read() {
+    let cluster = start(&[("writes", WRITES)]).await;
+    cluster.apply(WORDS).await.unwrap();
+    let spec = "volumes: [{name: words, configMap: {name: words}}],
+        containers: [{name: c, image: writes, volumeMounts: [{name: words, mountPath: /words}]}]";
+    run(&cluster, "writes", spec).await;
+    seconds_until(&cluster, "writes", "Failed").await;
+    assert_eq!(pods(&cluster).await[0]["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 134);
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
+    let cluster = start(&[("counts", &counts(21)), ("grows", &grows(6))]).await;
+    for (image, limits) in [("counts", "cpu: 500m"), ("grows", "memory: 10Mi")] {
+        let containers = format!("[{{name: a, image: {image}}}, {{name: b, image: {image}}}]");
+        run(&cluster, image, &format!("resources: {{limits: {{{limits}}}}}, containers: {containers}")).await;
+    }
+    // Twice two seconds of a core take eight seconds of half a core.
+    assert_eq!(seconds_until(&cluster, "counts", "Succeeded").await, 8);
+    let grows = read(&cluster, "/api/v1/namespaces/default/pods/grows").await;
+    assert_eq!(grows["status"].to_string().matches("OOMKilled").count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn instructions_take_time_and_more_of_it_with_less_cpu() {
+    // Twenty-one million instructions are two seconds of a core and a little.
+    let cluster = start(&[("counts", &counts(21))]).await;
+    for (name, limits, seconds) in
+        [("whole", "", 2), ("quarter", "cpu: 250m", 8), ("rated", "coracle.dev/fuel-per-second: 4M", 5)]
+    {
+        run(&cluster, name, &format!("containers: [{{name: c, image: counts, resources: {{limits: {{{limits}}}}}}}]"))
+            .await;
+        assert_eq!(seconds_until(&cluster, name, "Succeeded").await, seconds, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deployment_of_guests_rolls_out() {
+    let cluster = start(&[("example.com/web:1", &grows(1)), ("example.com/web:2", &grows(2))]).await;
+    cluster.apply(&deployment("web", 3)).await.unwrap();
+    cluster.wait_for("deployment/web", "readyReplicas=3", Duration::from_mins(1)).await.unwrap();
+    cluster.apply(&deployment("web", 3).replace("web:1", "web:2")).await.unwrap();
+    for condition in ["observedGeneration=2", "updatedReplicas=3", "replicas=3"] {
+        cluster.wait_for("deployment/web", condition, Duration::from_mins(1)).await.unwrap();
+    }
+    let pods = pods(&cluster).await;
+    let staying = pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+    let found = staying
+        .map(|pod| json!([pod["spec"]["containers"][0]["image"], pod["status"]["containerStatuses"][0]["ready"]]));
+    assert_eq!(found.collect::<Vec<_>>(), vec![json!(["example.com/web:2", true]); 3]);
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn an_hour_of_sleep_passes_on_both_clocks_and_the_seed_decides_the_random_bytes() {
+    let everything = program("everything", "wasm32-wasip1");
+    let mut logs = Vec::new();
+    for seed in [1, 1, 2] {
+        let cluster = virtual_cluster().seed(seed).nodes(1).image("everything", everything.clone());
+        let cluster = cluster.start().await.unwrap();
+        cluster.apply(WORDS).await.unwrap();
+        let spec =
+            "volumes: [{name: given, configMap: {name: words, items: [{key: greeting, path: sub/word}]}}, {name: own}],
+            containers: [{
+                name: c, image: everything, workingDir: /own/start, env: [{name: WAIT, value: '3600'}],
+                volumeMounts: [{name: given, mountPath: /given}, {name: own, mountPath: /own}]}],
+            automountServiceAccountToken: false";
+        run(&cluster, "everything", spec).await;
+        assert_eq!(
+            seconds_until(&cluster, "everything", "Failed").await,
+            3600,
+            "{}",
+            log(&cluster, "everything").await
+        );
+        logs.push(log(&cluster, "everything").await);
+        cluster.shutdown().await;
+    }
+    let [first, again, other] = [0, 1, 2].map(|run| logs[run].split_once("drawn order").unwrap());
+    assert!(first.0.ends_with("slept 3600 s, 3600 s by the wall\n"), "{}", first.0);
+    assert_eq!(first, again);
+    assert!(first.0 == other.0 && first.1 != other.1, "{first:?} {other:?}");
+}
