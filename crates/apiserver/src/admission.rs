@@ -1,22 +1,26 @@
 //! The admission that users configure: policies and webhooks, first the mutating ones, then the validating ones.
 //!
-//! A verb calls [`mutate`] after defaulting and [`validate`] after the kind's own validation. A cluster without such a
-//! configuration pays a few counts for a write and copies nothing. Reviews are not admitted: the server never stores them.
+//! A verb calls [`mutate`] after defaulting and [`validate`] after the kind's own validation. A request that no rule
+//! can match pays a look into an index and copies nothing. Reviews are not admitted: the server never stores them.
 
 pub(crate) mod attributes;
 mod authorizer;
 pub(crate) mod builtin;
 mod connect;
+pub(crate) mod index;
 pub(crate) mod matching;
 pub(crate) mod policies;
 mod reinvocation;
 pub(crate) mod webhooks;
 
 use coracle_api::{GroupResource, Status, resources};
+use coracle_store::Derived;
 use serde_json::Value;
 
-pub(crate) use self::attributes::{Attributes, Operation};
+pub(crate) use self::attributes::Attributes;
 pub(crate) use self::connect::connect;
+use self::index::{Index, Sources};
+pub(crate) use self::matching::Operation;
 pub(crate) use self::reinvocation::Reinvocation;
 use crate::context::Context;
 
@@ -64,20 +68,42 @@ fn is_exempt(context: &Context<'_>) -> bool {
 }
 
 /// Whether any link may change the objects of this request.
-pub(crate) fn mutates(context: &Context<'_>) -> bool {
-    MUTATORS.iter().any(|(resource, _)| is_configured(context, resource)) && !is_exempt(context)
+pub(crate) fn mutates(context: &Context<'_>, operation: Operation) -> bool {
+    const SOURCES: Sources = [
+        &resources::MUTATING_ADMISSION_POLICIES,
+        &resources::MUTATING_ADMISSION_POLICY_BINDINGS,
+        &resources::MUTATING_WEBHOOK_CONFIGURATIONS,
+    ];
+    may_match(context, &context.options.admission.mutating, SOURCES, operation)
 }
 
 /// Whether any link may refuse this request after validation.
-pub(crate) fn validates(context: &Context<'_>) -> bool {
-    VALIDATORS.iter().any(|(resource, _)| is_configured(context, resource)) && !is_exempt(context)
+fn validates(context: &Context<'_>, operation: Operation) -> bool {
+    const SOURCES: Sources = [
+        &resources::VALIDATING_ADMISSION_POLICIES,
+        &resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
+        &resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
+    ];
+    may_match(context, &context.options.admission.validating, SOURCES, operation)
+}
+
+/// Whether a link of either chain may see this request.
+pub(crate) fn may_see(context: &Context<'_>, operation: Operation) -> bool {
+    mutates(context, operation) || validates(context, operation)
+}
+
+fn may_match(context: &Context<'_>, index: &Derived<Index, 3>, sources: Sources, operation: Operation) -> bool {
+    let ([_, bindings, webhooks], view) = (sources, context.view);
+    (is_configured(context, bindings) || is_configured(context, webhooks))
+        && !is_exempt(context)
+        && index.of(view, sources, || Index::of(view, sources)).may_match(context.target(), operation)
 }
 
 /// Runs the mutating chain over a new object, or over the update of `old`. Returns whether the object changed.
 ///
 /// Both values are in the form that the verbs work with: the resource's own objects as stored, other bodies as sent.
 pub(crate) fn mutate(context: &mut Context<'_>, object: &mut Value, old: Option<&Value>) -> Result<bool, Status> {
-    if !mutates(context) {
+    if !mutates(context, Operation::of_write(old)) {
         return Ok(false);
     }
     let mut attributes = Attributes::of_write(context, object, old);
@@ -90,7 +116,7 @@ pub(crate) fn mutate(context: &mut Context<'_>, object: &mut Value, old: Option<
 
 /// Runs the validating chain over a new object, or over the update of `old`.
 pub(crate) fn validate(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
-    if !validates(context) {
+    if !validates(context, Operation::of_write(old)) {
         return Ok(());
     }
     let attributes = Attributes::of_write(context, object, old);
@@ -103,7 +129,7 @@ pub(crate) fn delete(
     old: &Value,
     options: &crate::request::options::DeleteOptions,
 ) -> Result<(), Status> {
-    if !mutates(context) && !validates(context) {
+    if !may_see(context, Operation::Delete) {
         return Ok(());
     }
     let mut attributes = Attributes::of_deletion(context, old, options);

@@ -10,6 +10,7 @@ use coracle_kinds::rules::Rules;
 use coracle_kinds::strategy::StrategyContext;
 use coracle_store::View;
 
+use crate::admission::matching::Target;
 use crate::answer::Presenter;
 use crate::custom::Custom;
 use crate::node_lease::Heartbeats;
@@ -100,6 +101,11 @@ impl<'a> Context<'a> {
             subresource: &self.path.subresource,
             warnings: self.warnings,
         }
+    }
+
+    /// The request as the rules of webhooks and policies see it.
+    pub(crate) fn target(&self) -> Target<'a> {
+        Target { view: self.view, registry: self.registry, resource: self.resource, path: self.path }
     }
 
     /// The presenter of this resource's answers.

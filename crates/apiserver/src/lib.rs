@@ -48,6 +48,7 @@ pub mod rbac {
     pub use crate::route::{check_path, check_request};
 }
 
+pub use admission::index::AdmissionIndex;
 pub use callout::Callout;
 pub use coracle_kinds::builtin::request_der;
 pub use coracle_kinds::client_config::ClientConfig;

@@ -6,6 +6,7 @@ use coracle_kinds::authorize::{Access, Authorizer};
 use coracle_kinds::strategy::{Ranges, X509Parser};
 use coracle_store::View;
 
+use crate::admission::index::AdmissionIndex;
 use crate::openapi::OpenApi;
 
 /// Settings of the API server.
@@ -35,6 +36,8 @@ pub struct ServerOptions {
     pub advertise: String,
     /// The authorizer of requests.
     pub authorizer: Arc<Authorizer>,
+    /// The webhooks and policies of the newest view, by resource.
+    pub admission: Arc<AdmissionIndex>,
     /// The OpenAPI documents, and where their descriptions come from.
     pub openapi: Arc<OpenApi>,
 }
@@ -54,6 +57,7 @@ impl Default for ServerOptions {
             token_keys: r#"{"keys":[]}"#.into(),
             advertise: "127.0.0.1:6443".into(),
             authorizer: Arc::default(),
+            admission: Arc::default(),
             openapi: Arc::default(),
         }
     }

@@ -12,12 +12,13 @@ mod tests;
 
 use std::sync::Arc;
 
+use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
 use coracle_api::{GroupResource, Status, StatusDetails, UserInfo};
-use coracle_store::View;
+use coracle_store::{Derived, View};
 
 pub use self::impersonate::effective_user;
+use self::index::Index;
 pub(crate) use self::index::role_key;
-use self::index::{Index, IndexCache};
 pub use self::node::node_rules;
 pub use self::rule::{PolicyRule, uncovered};
 pub(crate) use self::rule::{compact, quoted};
@@ -75,7 +76,7 @@ pub struct Decision {
 
 /// Decides, and remembers the roles of the newest view between requests.
 #[derive(Debug, Default)]
-pub struct Authorizer(IndexCache);
+pub struct Authorizer(Derived<Index, 4>);
 
 impl Authorizer {
     /// The permissions in this view.
@@ -157,7 +158,8 @@ impl Access<'_> {
     }
 
     fn index(self) -> Arc<Index> {
-        self.authorizer.0.of(self.view)
+        let sources = [&CLUSTER_ROLES, &ROLES, &CLUSTER_ROLE_BINDINGS, &ROLE_BINDINGS];
+        self.authorizer.0.of(self.view, sources, || Index::of(self.view))
     }
 }
 

@@ -6,6 +6,7 @@
 mod apply;
 mod cache;
 mod codec;
+mod derived;
 mod pools;
 mod registries;
 mod root;
@@ -17,6 +18,7 @@ mod transaction;
 mod view;
 mod window;
 
+pub use derived::Derived;
 pub use root::stored_size;
 pub use settlement::{Pool, Render, Settlement, Want};
 pub use sort_key::{NameKey, SortKey};

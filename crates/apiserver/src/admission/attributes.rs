@@ -8,31 +8,11 @@ use coracle_api::schema::TypeId;
 use coracle_api::{Gvk, Resource, Status};
 use serde_json::{Value, json};
 
+use super::matching::{Matcher, Operation};
 use crate::context::Context;
 use crate::custom::Custom;
 use crate::decode;
 use crate::request::options::DeleteOptions;
-
-/// A request's operation. A patch is an update, or a creation where it makes the object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
-    Create,
-    Update,
-    Delete,
-    Connect,
-}
-
-impl Operation {
-    /// The operation's name in rules and reviews.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Create => "CREATE",
-            Self::Update => "UPDATE",
-            Self::Delete => "DELETE",
-            Self::Connect => "CONNECT",
-        }
-    }
-}
 
 /// One operation on one object. The resource, the subresource and the user are those of the [`Context`].
 #[derive(Debug)]
@@ -84,7 +64,7 @@ impl Attributes {
 
     pub(super) fn of_write(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Self {
         let (operation, kind) =
-            if old.is_some() { (Operation::Update, "UpdateOptions") } else { (Operation::Create, "CreateOptions") };
+            (Operation::of_write(old), if old.is_some() { "UpdateOptions" } else { "CreateOptions" });
         let param = |name: &str| context.request.param(name).filter(|value| !value.is_empty());
         let options = json!({"fieldManager": param("fieldManager"), "fieldValidation": param("fieldValidation")});
         let dry_run = context.request.query.iter().any(|(name, value)| name == "dryRun" && !value.is_empty());
@@ -127,7 +107,16 @@ impl Attributes {
         self.other_kind.as_ref().map_or(Ok(matched.type_id), |kind| decode::type_of(context.registry, kind))
     }
 
-    /// The operation in the version of `matched`, which [`super::matching::Matcher::matches`] gave.
+    /// The version of the resource in which a webhook, a policy or a binding matches; see [`Matcher::matches`].
+    pub(super) fn matched_by<'a>(
+        &self,
+        matcher: &Matcher,
+        context: &Context<'a>,
+    ) -> Result<Option<&'a Resource>, Status> {
+        matcher.matches(context.target(), self.operation, &self.name, [&self.object, &self.old_object])
+    }
+
+    /// The operation in the version of `matched`, which [`Self::matched_by`] gave.
     pub(crate) fn versioned(&self, context: &mut Context<'_>, matched: &Resource) -> Result<Versioned<'_>, Status> {
         let asked = context.resource;
         let kind = |resource: &Resource| {

@@ -5,7 +5,7 @@ use coracle_api::json::set_kind;
 use serde_json::{Value, json};
 
 use super::attributes::without_nulls;
-use super::{Attributes, Operation, mutates, run_mutators, run_validators, validates};
+use super::{Attributes, Operation, may_see, run_mutators, run_validators};
 use crate::context::Context;
 use crate::request::options::flag;
 
@@ -16,7 +16,7 @@ use crate::request::options::flag;
 /// 400 for a port that is not a number, or the refusal of a link.
 pub(crate) fn connect(context: &mut Context<'_>) -> Result<Value, Status> {
     let options = options(context)?;
-    if !mutates(context) && !validates(context) {
+    if !may_see(context, Operation::Connect) {
         return Ok(options);
     }
     let mut attributes = Attributes::new(context, Operation::Connect, options, Value::Null);

@@ -2,13 +2,50 @@
 //!
 //! Source: <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#matching-requests-rules>.
 
+use std::collections::BTreeSet;
+
 use coracle_api::json::{items, text};
 use coracle_api::resources::NAMESPACES;
-use coracle_api::{LabelSelector, Metadata, ObjectKey, Resource, Status};
+use coracle_api::{LabelSelector, Metadata, ObjectKey, Registry, Resource, Status};
+use coracle_store::View;
 use serde_json::Value;
 
-use super::{Attributes, Operation};
-use crate::context::Context;
+use crate::request::ResourcePath;
+
+/// A request's operation. A patch is an update, or a creation where it makes the object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Create,
+    Update,
+    Delete,
+    Connect,
+}
+
+impl Operation {
+    /// An update of `old`, or a creation without one.
+    pub(super) fn of_write(old: Option<&Value>) -> Self {
+        if old.is_some() { Self::Update } else { Self::Create }
+    }
+
+    /// The operation's name in rules and reviews.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
+}
+
+/// The resource of a request, and the state in which it is matched.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Target<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) registry: &'a Registry,
+    pub(crate) resource: &'a Resource,
+    pub(crate) path: &'a ResourcePath,
+}
 
 /// `RuleWithOperations`, with the `resourceNames` that policies add.
 #[derive(Debug)]
@@ -41,18 +78,17 @@ impl Rule {
         items(value, field).iter().map(read).collect()
     }
 
-    /// Whether the rule covers the request in everything but group and version.
-    fn covers(&self, context: &Context<'_>, attributes: &Attributes) -> bool {
-        let path = context.path;
+    /// Whether the rule covers the request in everything but group, version and name.
+    fn covers(&self, target: Target<'_>, operation: Operation) -> bool {
+        let path = target.path;
         let names_resource = |pattern: &String| {
             let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
             (resource == "*" || resource == path.resource) && (subresource == "*" || subresource == path.subresource)
         };
-        let other_scope = if context.resource.namespaced { "Cluster" } else { "Namespaced" };
+        let other_scope = if target.resource.namespaced { "Cluster" } else { "Namespaced" };
         self.scope != other_scope
-            && allows(&self.operations, attributes.operation.as_str())
+            && allows(&self.operations, operation.as_str())
             && self.resources.iter().any(names_resource)
-            && (self.names.is_empty() || self.names.contains(&attributes.name))
     }
 
     fn names_version(&self, resource: &Resource) -> bool {
@@ -95,58 +131,81 @@ impl Matcher {
         }
     }
 
+    /// The plurals that the rules name, with `*` for all resources.
+    pub(super) fn plurals(&self) -> BTreeSet<&str> {
+        let Some(rules) = &self.rules else { return BTreeSet::from(["*"]) };
+        let patterns = rules.iter().flat_map(|rule| &rule.resources);
+        patterns.map(|pattern| pattern.split_once('/').map_or(&**pattern, |(plural, _)| plural)).collect()
+    }
+
+    /// False only if [`Self::matches`] holds for no object of the request. It needs neither names nor labels, which mutations change.
+    pub(super) fn may_match(&self, target: Target<'_>, operation: Operation) -> bool {
+        self.version(target, operation, None).is_some()
+            && (!target.resource.namespaced
+                || self.selects_namespace(target.view, &target.path.namespace).unwrap_or(true))
+    }
+
     /// The version of the resource in which the request matches; `None` where it does not match.
+    ///
+    /// `objects` are the new and the old object. Either may be null.
     ///
     /// # Errors
     ///
     /// 404 where the namespace selector needs a Namespace that does not exist.
-    pub(crate) fn matches<'a>(
+    pub(super) fn matches<'a>(
         &self,
-        context: &Context<'a>,
-        attributes: &Attributes,
+        target: Target<'a>,
+        operation: Operation,
+        name: &str,
+        objects: [&Value; 2],
     ) -> Result<Option<&'a Resource>, Status> {
-        let matched = match &self.rules {
-            Some(rules) => self.version(rules, context, attributes),
-            None => Some(context.resource),
+        // Either object may match, so that a client cannot leave a selection unseen.
+        let selects =
+            |object: &Value| object["metadata"].is_object() && self.objects.matches(&Metadata::of(object).labels);
+        let matched = self.version(target, operation, Some(name));
+        if matched.is_none() || !(self.objects.is_everything() || objects.into_iter().any(selects)) {
+            return Ok(None);
+        }
+        let is_selected = if target.resource.group_resource != NAMESPACES {
+            !target.resource.namespaced || self.selects_namespace(target.view, &target.path.namespace)?
+        } else if target.path.subresource.is_empty() && operation != Operation::Delete {
+            self.namespaces.matches(&Metadata::of(objects[0]).labels)
+        } else {
+            self.selects_namespace(target.view, name)?
         };
-        let is_selected = matched.is_some()
-            && self.version(&self.excluded, context, attributes).is_none()
-            && self.selects_object(attributes)
-            && self.selects_namespace(context, attributes)?;
         Ok(matched.filter(|_| is_selected))
     }
 
-    fn version<'a>(&self, rules: &[Rule], context: &Context<'a>, attributes: &Attributes) -> Option<&'a Resource> {
-        let (asked, subresource) = (context.resource, &context.path.subresource);
-        let covering = || rules.iter().filter(|rule| rule.covers(context, attributes));
-        if covering().any(|rule| rule.names_version(asked)) {
-            return Some(asked);
-        }
+    /// The version in which the rules cover a request. Without a `name`, a rule for some names includes it and does not exclude it.
+    fn version<'a>(&self, target: Target<'a>, operation: Operation, name: Option<&str>) -> Option<&'a Resource> {
+        let (asked, subresource) = (target.resource, &target.path.subresource);
         let is_equivalent = |other: &&Resource| {
             other.group_resource == asked.group_resource
                 && (subresource.is_empty() || other.subresource(subresource).is_some())
         };
-        let equivalents = || context.registry.equivalents(&context.resource.group_resource).filter(is_equivalent);
-        covering().filter(|_| self.equivalent).find_map(|rule| equivalents().find(|other| rule.names_version(other)))
+        let equivalents = || target.registry.equivalents(&asked.group_resource).filter(is_equivalent);
+        let find = |rules: &[Rule], if_unnamed: bool| {
+            let is_named = |rule: &&Rule| {
+                rule.names.is_empty() || name.map_or(if_unnamed, |name| rule.names.iter().any(|known| known == name))
+            };
+            let covering = || rules.iter().filter(|rule| rule.covers(target, operation)).filter(is_named);
+            if covering().any(|rule| rule.names_version(asked)) {
+                return Some(asked);
+            }
+            covering()
+                .filter(|_| self.equivalent)
+                .find_map(|rule| equivalents().find(|other| rule.names_version(other)))
+        };
+        let matched = self.rules.as_deref().map_or(Some(asked), |rules| find(rules, true));
+        matched.filter(|_| find(&self.excluded, false).is_none())
     }
 
-    /// Either object may match, so that a client cannot leave a selection unseen.
-    fn selects_object(&self, attributes: &Attributes) -> bool {
-        let selects =
-            |object: &Value| object["metadata"].is_object() && self.objects.matches(&Metadata::of(object).labels);
-        self.objects.is_everything() || selects(&attributes.object) || selects(&attributes.old_object)
-    }
-
-    fn selects_namespace(&self, context: &Context<'_>, attributes: &Attributes) -> Result<bool, Status> {
-        let is_namespace = context.is_core("namespaces");
-        if self.namespaces.is_everything() || !(context.resource.namespaced || is_namespace) {
+    fn selects_namespace(&self, view: &View, name: &str) -> Result<bool, Status> {
+        if self.namespaces.is_everything() {
             return Ok(true);
         }
-        if is_namespace && context.path.subresource.is_empty() && attributes.operation != Operation::Delete {
-            return Ok(self.namespaces.matches(&Metadata::of(&attributes.object).labels));
-        }
-        let namespace = context.view.object(&ObjectKey::new(NAMESPACES, "", &attributes.namespace));
-        let namespace = namespace.ok_or_else(|| Status::not_found(&NAMESPACES, &attributes.namespace))?;
+        let namespace = view.object(&ObjectKey::new(NAMESPACES, "", name));
+        let namespace = namespace.ok_or_else(|| Status::not_found(&NAMESPACES, name))?;
         Ok(self.namespaces.matches(&namespace.metadata().labels))
     }
 }

@@ -158,8 +158,8 @@ impl<'a> Pass<'a> {
             let Some(policy) = view.typed::<Policy>(&ObjectKey::new(policies.clone(), "", &binding.policy)) else {
                 continue;
             };
-            let Some(resource) = policy.matcher.matches(context, attributes)? else { continue };
-            if binding.matcher.matches(context, attributes)?.is_none() {
+            let Some(resource) = attributes.matched_by(&policy.matcher, context)? else { continue };
+            if attributes.matched_by(&binding.matcher, context)?.is_none() {
                 continue;
             }
             let params = params::collect(context, &policy.param_kind, &binding.param_ref, &attributes.namespace);

@@ -134,7 +134,7 @@ impl Webhook {
         context: &mut Context<'c>,
         attributes: &'a Attributes,
     ) -> Result<Option<(&'c Resource, Versioned<'a>)>, Status> {
-        let Some(matched) = self.matcher.matches(context, attributes)? else { return Ok(None) };
+        let Some(matched) = attributes.matched_by(&self.matcher, context)? else { return Ok(None) };
         let versioned = attributes.versioned(context, matched)?;
         let variables = Admission {
             object: &versioned.object,

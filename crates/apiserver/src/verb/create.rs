@@ -7,6 +7,7 @@ use coracle_kinds::validation::meta;
 use coracle_store::{Precondition, Settlement, Transaction};
 use serde_json::{Map, Value};
 
+use crate::admission::Operation;
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, put};
@@ -65,7 +66,7 @@ pub(crate) fn propose(
         return Ok(Step::WaitFor(Revision(context.view.revision().0 + 1)));
     }
     managed_fields::track(context, &mut value, None, options, change)?;
-    if admission::mutates(context) {
+    if admission::mutates(context, Operation::Create) {
         generated_name = mutate(context, &mut value, generated_name)?;
         crate::bounds::admit(context, &value, None)?;
     }

@@ -2,6 +2,7 @@
 
 use coracle_api::{ObjectKey, Status};
 
+use crate::admission::Operation;
 use crate::context::Context;
 use crate::request::options::{DeleteOptions, ListOptions};
 use crate::step::Step;
@@ -20,7 +21,7 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
         Err(Unread::Answer(response)) => return Ok(Step::Respond(*response)),
     };
     let answer = context.presenter().list(&page.meta, &page.objects);
-    if deletion.dry_run && !admission::mutates(context) && !admission::validates(context) {
+    if deletion.dry_run && !admission::may_see(context, Operation::Delete) {
         return Ok(Step::Respond(answer));
     }
     let keys = page.objects.iter().map(|object| object.key().clone()).collect();

@@ -22,7 +22,7 @@ fn constraints(group: &str, resource: &str) -> Value {
 }
 
 /// Writes a policy for a resource and a binding of the same name. A policy with `mutations` is a mutating one.
-fn bind(server: &mut Server, name: &str, resource: &str, policy: Value, binding: Value) {
+pub(crate) fn bind(server: &mut Server, name: &str, resource: &str, policy: Value, binding: Value) {
     let phase = if policy["mutations"].is_null() { "validating" } else { "mutating" };
     let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
     let defaults = json!({"matchConstraints": constraints(group, resource), "reinvocationPolicy": "Never"});

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::Method::{Patch, Post};
+use coracle_api::Method::{Delete, Patch, Post};
 use coracle_api::{Object, ObjectKey, UserInfo, canonical_json, resources};
+use coracle_apiserver::WebhookScript as Script;
 use coracle_store::{Transaction, Write};
+use serde_json::Value::Null;
 use serde_json::{Value, json};
 
 use crate::harness::{Server, request};
+use crate::policies::bind;
+use crate::webhooks::{MUTATING, VALIDATING, hook};
 
 const POD: &str = "/api/v1/namespaces/default/pods/p";
 
@@ -83,16 +87,20 @@ fn report(server: &mut Server, node: &str, mut patch: Value) -> u16 {
     server.response(request.content_type("application/strategic-merge-patch+json").json(patch)).status
 }
 
-#[test]
-fn the_report_of_a_node_takes_the_short_path() {
-    // Only the general path decodes the metadata, and so drops `selfLink`.
-    let mut server = with_bound_pod();
-    let old = stored(&server);
+/// Gives the stored pod a `selfLink`. Only the general path decodes the metadata, and so drops it.
+fn mark(server: &mut Server) {
+    let old = stored(server);
     let mut pod = old.value(None);
     pod["metadata"]["selfLink"] = "kept".into();
     let write =
         Write::Put { key: old.key().clone(), body: Object::body_of(&mut pod), attributes: old.attributes().clone() };
     server.apply(Transaction { writes: vec![write], ..Transaction::default() }).unwrap();
+}
+
+#[test]
+fn the_report_of_a_node_takes_the_short_path() {
+    let mut server = with_bound_pod();
+    mark(&mut server);
 
     let now = server.now.wall.rfc3339();
     let condition = |kind: &str| {
@@ -114,6 +122,116 @@ fn the_report_of_a_node_takes_the_short_path() {
     }
     assert_eq!(report(&mut server, "n1", json!({"spec": {}, "status": {"reason": "r"}})), 200);
     assert!(server.get(POD)["metadata"]["selfLink"].is_null());
+}
+
+/// Reports a new status, and says how the server took it: by the `short` path, by the `general` one, or with a refusal.
+fn path_of_a_report(server: &mut Server) -> &'static str {
+    mark(server);
+    let reason = format!("at {}", server.view().revision());
+    match report(server, "n1", json!({"status": {"reason": reason}})) {
+        200 if server.get(POD)["metadata"]["selfLink"].is_null() => "general",
+        200 => "short",
+        _ => "refused",
+    }
+}
+
+/// A list of one rule for all operations on a resource, with further fields.
+fn rules(resource: &str, more: Value) -> Value {
+    let mut rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource]});
+    rule.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
+    json!([rule])
+}
+
+fn only_in(namespace: &str) -> Value {
+    json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": namespace}}})
+}
+
+#[test]
+fn a_report_leaves_the_short_path_only_for_a_webhook_that_may_match_it() {
+    let status_with = |more| json!({"rules": rules("pods/status", more)});
+    for phase in [MUTATING, VALIDATING] {
+        for (resource, more, path) in [
+            ("configmaps", Null, "short"),
+            ("pods", Null, "short"),
+            ("*", Null, "short"),
+            ("nodes/status", Null, "short"),
+            ("pods/status", status_with(json!({"operations": ["CREATE", "DELETE"]})), "short"),
+            ("pods/status", status_with(json!({"apiGroups": ["example.com"]})), "short"),
+            ("pods/status", status_with(json!({"scope": "Cluster"})), "short"),
+            ("pods/status", only_in("other"), "short"),
+            ("pods/status", json!({"objectSelector": {"matchLabels": {"a": "c"}}}), "general"),
+            ("pods/status", json!({"objectSelector": {"matchLabels": {"a": "b"}}}), "refused"),
+            ("pods/status", only_in("default"), "refused"),
+            ("pods/*", Null, "refused"),
+            ("*/status", Null, "refused"),
+            ("*/*", Null, "refused"),
+        ] {
+            let mut server = with_bound_pod();
+            hook(&mut server, (phase, "a"), resource, more.clone(), Script::deny("no"));
+            assert_eq!(path_of_a_report(&mut server), path, "{phase} {resource} {more}");
+        }
+    }
+}
+
+#[test]
+fn a_report_leaves_the_short_path_only_where_both_a_policy_and_its_binding_may_match_it() {
+    let fails = json!({"patchType": "JSONPatch", "jsonPatch": {"expression": "[JSONPatch{op: 'remove', path: '/a'}]"}});
+    let named = |name: &str| rules("pods/status", json!({"resourceNames": [name]}));
+    let updates = |list: &str, mut rules: Value| {
+        // A mutating policy may not name deletions.
+        rules[0]["operations"] = json!(["UPDATE"]);
+        json!({list: rules})
+    };
+    for policy in [json!({"validations": [{"expression": "false"}]}), json!({"mutations": [fails]})] {
+        for (resource, narrowed, path) in [
+            ("configmaps", Null, "short"),
+            ("pods/status", updates("resourceRules", rules("configmaps", Null)), "short"),
+            ("pods/status", updates("excludeResourceRules", rules("pods/*", Null)), "short"),
+            ("pods/status", only_in("other"), "short"),
+            ("pods/status", updates("excludeResourceRules", named("p")), "general"),
+            ("pods/status", updates("excludeResourceRules", named("other")), "refused"),
+            ("pods/status", updates("resourceRules", named("p")), "refused"),
+            ("pods/status", Null, "refused"),
+        ] {
+            let mut server = with_bound_pod();
+            bind(&mut server, "p", resource, policy.clone(), json!({"matchResources": narrowed}));
+            assert_eq!(path_of_a_report(&mut server), path, "{policy} {resource} {narrowed}");
+        }
+    }
+}
+
+#[test]
+fn the_next_report_follows_each_change_of_a_webhook_a_policy_or_a_namespace() {
+    const POLICY: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/p";
+    let mut server = with_bound_pod();
+    bind(&mut server, "p", "configmaps", json!({"validations": [{"expression": "false"}]}), Null);
+    assert_eq!(path_of_a_report(&mut server), "short");
+
+    let guarded = json!({"namespaceSelector": {"matchLabels": {"guarded": "yes"}}});
+    hook(&mut server, (VALIDATING, "a"), "pods/status", guarded, Script::deny("no"));
+    assert_eq!(path_of_a_report(&mut server), "short");
+    assert!(
+        server.merge("/api/v1/namespaces/default", json!({"metadata": {"labels": {"guarded": "yes"}}})).is_success()
+    );
+    assert_eq!(path_of_a_report(&mut server), "refused");
+    server.ok(Delete, &format!("{VALIDATING}/a"), json!({}));
+    assert_eq!(path_of_a_report(&mut server), "short");
+
+    let widened = json!({"spec": {"matchConstraints": {"resourceRules": rules("pods/status", Null)}}});
+    assert!(server.merge(POLICY, widened).is_success());
+    assert_eq!(path_of_a_report(&mut server), "refused");
+}
+
+#[test]
+fn an_unrelated_mutating_webhook_leaves_a_creation_as_it_is_without_one() {
+    // The mutating chain makes the server name the object a second time.
+    let created = |phase| {
+        let mut server = Server::new();
+        hook(&mut server, (phase, "a"), "secrets", Null, Script::allow());
+        let pod = json!({"metadata": {"generateName": "p-"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        server.ok(Post, "/api/v1/namespaces/default/pods", pod)
+    };
+    assert_eq!(created(MUTATING), created(VALIDATING));
 }
 
 #[test]

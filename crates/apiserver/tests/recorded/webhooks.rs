@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use crate::harness::{MAPS, Reply, Server, config_map, names, request};
 
-const MUTATING: &str = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
-const VALIDATING: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+pub(crate) const MUTATING: &str = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+pub(crate) const VALIDATING: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 const MAP: &str = "/api/v1/namespaces/default/configmaps/m";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 /// Registers the webhook `<name>.example.com` for all operations on a resource, with further fields.
-fn hook(server: &mut Server, (phase, name): (&str, &str), resource: &str, more: Value, script: Script) {
+pub(crate) fn hook(server: &mut Server, (phase, name): (&str, &str), resource: &str, more: Value, script: Script) {
     let mut webhook = json!({
         "name": format!("{name}.example.com"), "sideEffects": "None", "admissionReviewVersions": ["v1"],
         "clientConfig": {"service": {"namespace": "hooks", "name": name, "path": "/admit"}},

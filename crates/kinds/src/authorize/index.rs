@@ -3,10 +3,11 @@
 //! The index is made anew when a role or a binding has changed; between changes a request looks its user and groups up in it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use coracle_api::json::text;
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
-use coracle_api::{Fields, Object, ObjectKey, Revision, UserInfo};
+use coracle_api::{Fields, Object, ObjectKey, UserInfo};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -41,7 +42,7 @@ pub(super) struct Index {
 type Given = BTreeSet<(bool, String, Option<Arc<str>>, *const PolicyRule)>;
 
 impl Index {
-    fn of(view: &View) -> Self {
+    pub(super) fn of(view: &View) -> Self {
         let mut index = Self::default();
         let mut roles = BTreeMap::new();
         let mut given = Given::new();
@@ -140,35 +141,4 @@ fn singular(key: &ObjectKey) -> &'static str {
 
 fn cut(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_SHOWN_MAX)]
-}
-
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or_default()
-}
-
-/// The last changes that an index knows of.
-type Known = [Revision; 4];
-
-/// The newest index that was made. A cache: it changes no answer.
-#[derive(Debug, Default)]
-pub(super) struct IndexCache(Mutex<Option<(Known, Arc<Index>)>>);
-
-impl IndexCache {
-    /// The index of a view.
-    pub(super) fn of(&self, view: &View) -> Arc<Index> {
-        let known =
-            [&CLUSTER_ROLES, &ROLES, &CLUSTER_ROLE_BINDINGS, &ROLE_BINDINGS].map(|resource| view.last_change(resource));
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*cached {
-            Some((of, index)) if *of == known => index.clone(),
-            _ => {
-                let index = Arc::new(Index::of(view));
-                // A request that began on an older view leaves the newer index to the others.
-                if cached.as_ref().is_none_or(|(of, _)| of.iter().max() <= known.iter().max()) {
-                    *cached = Some((known, index.clone()));
-                }
-                index
-            }
-        }
-    }
 }

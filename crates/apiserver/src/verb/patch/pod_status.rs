@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 
 use super::{Kind, body};
 use crate::admission;
+use crate::admission::Operation;
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, check_storable, put_body};
@@ -73,8 +74,7 @@ fn applies(context: &Context<'_>, old: &Object, options: &WriteOptions) -> bool 
         && is_valid_manager(&options.manager)
         && old.is_readable()
         && old.metadata().deletion_timestamp.is_none()
-        && !admission::mutates(context)
-        && !admission::validates(context)
+        && !admission::may_see(context, Operation::Update)
 }
 
 /// Beside the status a node sends the pod's uid, as a precondition.

@@ -1,0 +1,28 @@
+//! A value that is computed from all objects of some resources, and kept until one of them changes.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use coracle_api::{GroupResource, Revision};
+
+use crate::View;
+
+/// A cache of one value that depends on `N` resources of one store. It changes no result.
+#[derive(Debug, Default)]
+pub struct Derived<T, const N: usize>(Mutex<Option<([Revision; N], Arc<T>)>>);
+
+impl<T, const N: usize> Derived<T, N> {
+    /// The value for a view. `compute` runs only if one of `sources` has changed, and must read no other resource.
+    pub fn of(&self, view: &View, sources: [&GroupResource; N], compute: impl FnOnce() -> T) -> Arc<T> {
+        let changes = sources.map(|resource| view.last_change(resource));
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, value)) = cached.as_ref().filter(|(known, _)| *known == changes) {
+            return Arc::clone(value);
+        }
+        let value = Arc::new(compute());
+        // A request that began on an older view leaves the newer value to the others.
+        if cached.as_ref().is_none_or(|(known, _)| known.iter().max() <= changes.iter().max()) {
+            *cached = Some((changes, Arc::clone(&value)));
+        }
+        value
+    }
+}
