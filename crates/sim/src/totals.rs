@@ -48,10 +48,12 @@ pub enum Class {
     Restores,
     /// Times that Deployments were rolled while they had to keep their promises.
     Rollouts,
+    /// Restarts of a cluster's only member while clients read.
+    SingleRestarts,
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 21] = [
+const NAMES: [(Class, &str); 22] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -73,6 +75,7 @@ const NAMES: [(Class, &str); 21] = [
     (Class::Quorums, "quorums healed"),
     (Class::Restores, "backups restored"),
     (Class::Rollouts, "rollouts under faults"),
+    (Class::SingleRestarts, "restarts of a single member"),
 ];
 
 /// The counts of occurrences, by class.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Run, plan};
-use crate::{MemberId, Side, Wants};
+use crate::{Class, MemberId, Side, Wants};
 
 /// How many members a run has at most, those that went among them, and how many are left when others go.
 const MEMBERS_MAX: usize = 7;
@@ -16,6 +16,8 @@ const FLAPS: usize = 6;
 const VOTE_WAIT_EVENTS: u64 = 1_000;
 /// How many events a leader's controllers have to begin something.
 const WORK_WAIT_EVENTS: u64 = 400;
+/// How many reads a single member gets while it starts, each after at most two events.
+const START_READS: usize = 8;
 
 /// A kind of fault, or the end of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,18 +90,25 @@ impl Fault {
         !matches!(self, Self::Restart | Self::Heal | Self::RestartNode | Self::HealNode)
     }
 
+    /// Whether it concerns the network between members, or their number.
+    fn needs_peers(self) -> bool {
+        let cuts = matches!(self, Self::Cut | Self::CutOneWay | Self::CutPair | Self::CutWorkingLeader);
+        cuts || matches!(self, Self::Heal | Self::Weather | Self::TransferLead | Self::Join)
+    }
+
     /// Does it, if it is possible now.
     pub(super) fn strike(self, run: &mut Run<'_>) -> bool {
         match self {
-            Self::Crash => run.with_running(2, |run, member| run.c.crash(member)),
-            Self::CrashWhileWriting => run.with_running(2, Run::crash_while_writing),
+            _ if self.needs_peers() && run.plan.members == 1 => false,
+            Self::Crash => run.with_victim(|run, member| run.c.crash(member)),
+            Self::CrashWhileWriting => run.with_victim(Run::crash_while_writing),
             Self::CrashAndRestart => run.with_running(1, |run, member| {
                 run.c.crash(member);
-                run.c.restart(member);
+                run.restart(member);
             }),
             Self::CrashLeader => run.crash_leader(),
             Self::CrashAll => run.crash_all(),
-            Self::Restart => run.with_down(|run, member| run.c.restart(member)),
+            Self::Restart => run.with_down(Run::restart),
             Self::Cut => run.with_any(|run, member| run.c.cut(member, Side::All)),
             Self::CutOneWay => run.with_any(|run, member| run.c.cut_one_way(member, Side::All)),
             Self::CutPair => run.with_any(Run::cut_pair),
@@ -160,6 +169,11 @@ impl Run<'_> {
         possible
     }
 
+    /// Strikes a member that may crash: the last running one of several is spared.
+    fn with_victim(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
+        self.with_running(self.plan.members.min(2), strike)
+    }
+
     fn with_down(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
         let running = self.c.running_members();
         let down: Vec<MemberId> = self.c.member_ids().into_iter().filter(|id| !running.contains(id)).collect();
@@ -169,6 +183,21 @@ impl Run<'_> {
             strike(self, member);
         }
         possible
+    }
+
+    /// Restarts a member. The clients of a single member have no other one, so they read while it replays its log.
+    fn restart(&mut self, member: MemberId) {
+        self.c.restart(member);
+        if self.plan.members > 1 {
+            return;
+        }
+        self.c.count(Class::SingleRestarts);
+        for _ in 0..START_READS {
+            let register = self.register();
+            self.c.via(member).read(&register);
+            let events = self.rng.below(3);
+            self.c.advance_events(events);
+        }
     }
 
     fn crash_while_writing(&mut self, member: MemberId) {
@@ -200,7 +229,7 @@ impl Run<'_> {
         let time = self.up_to(Duration::from_secs(2));
         self.c.run_for(time);
         for member in &running {
-            self.c.restart(*member);
+            self.restart(*member);
         }
         !running.is_empty()
     }
@@ -338,7 +367,7 @@ impl Run<'_> {
     }
 
     fn lose_power(&mut self) -> bool {
-        self.with_running(2, |run, member| {
+        self.with_victim(|run, member| {
             run.c.crash(member);
             let node = format!("node-{}", member.0);
             if run.c.running_nodes().contains(&node) {

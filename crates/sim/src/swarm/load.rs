@@ -11,10 +11,15 @@ use crate::{MemberId, Outcome, Propagation};
 pub(super) const DEPLOYMENTS: [&str; 2] = ["web", "api"];
 
 impl Run<'_> {
+    /// The name of a random register.
+    pub(super) fn register(&mut self) -> String {
+        format!("r{}", self.rng.below(self.plan.registers))
+    }
+
     /// A client reads, writes or deletes a register through some member.
     pub(super) fn operate(&mut self) {
         let members = self.c.member_ids();
-        let (member, register) = (self.pick(&members), format!("r{}", self.rng.below(self.plan.registers)));
+        let (member, register) = (self.pick(&members), self.register());
         self.operations += 1;
         let drawn = self.rng.below(1000);
         if drawn < self.plan.reads {

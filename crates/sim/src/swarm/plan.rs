@@ -25,7 +25,7 @@ const MENDS: u64 = 6;
 pub struct Plan {
     /// The run's seed.
     pub seed: u64,
-    /// The members at the beginning.
+    /// The members at the beginning. A single member stays alone.
     pub members: usize,
     /// The nodes, which run pods.
     pub nodes: usize,
@@ -73,7 +73,7 @@ impl Plan {
     /// The plan of a seed.
     pub fn drawn(seed: u64) -> Self {
         let rng = &mut Rng::seeded(seed ^ DRAWS);
-        let members = if rng.below(8) == 0 { 5 } else { 3 };
+        let members = [5, 3, 3, 3, 3, 3, 1, 1][rng.below(8) as usize];
         // Half of the runs have pods, which cost most of the time.
         let nodes = [0, 0, 2, 3][rng.below(4) as usize];
         let least = micros(rng, 50, 300);
@@ -99,7 +99,7 @@ impl Plan {
             window: Duration::from_secs([10, 30, 300][rng.below(3) as usize]),
             disk: (least, least + micros(rng, 300, 8_000)),
             weather: weather(rng),
-            skew: (0..members).map(|_| micros(rng, 0, 400_000)).collect(),
+            skew: (0..members.max(3)).map(|_| micros(rng, 0, 400_000)).collect(),
             ready_after: micros(rng, 0, 3_000_000),
             stop_after: [Some(Duration::ZERO), Some(Duration::from_secs(3)), None][rng.below(3) as usize],
             crash_after: micros(rng, 0, 900_000),
@@ -118,6 +118,8 @@ impl Plan {
     #[must_use]
     pub fn against(mutation: Mutation, seed: u64) -> Self {
         let mut plan = Self { mutation: Some(mutation), ..Self::drawn(seed) };
+        // Most mutations concern replication, which a single member lacks.
+        plan.members = plan.members.max(3);
         let shown_by = match mutation {
             Mutation::WordBeforeFsync => Some(Fault::LoseMajority),
             Mutation::VoteForgotten => Some(Fault::Flap),

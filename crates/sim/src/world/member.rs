@@ -40,7 +40,7 @@ pub(crate) struct Member {
     /// Everything that was acknowledged before this start is in its view again.
     serving: bool,
     /// The state as it was before the last crash, and as the cluster had it when this member started.
-    lost: Option<View>,
+    pub(super) lost: Option<View>,
     /// The state that it had last, where that is deliberately kept.
     kept: Option<Vec<u8>>,
     pub(super) owed: coracle_api::Revision,

@@ -162,7 +162,8 @@ impl World {
             newer && member.paused.is_none_or(|until| until <= now)
         };
         let Some(member) = (0..members).map(|next| (first + next) % members).find(answers) else {
-            if members > 1 {
+            // A single member feeds its nodes when it starts, but not when it resumes after a pause.
+            if members > 1 || self.members[first].is_serving() {
                 self.schedule(RECONNECT_WAIT, Event::Reconnect { node: node.to_owned() });
             }
             return;

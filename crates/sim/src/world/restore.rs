@@ -48,6 +48,8 @@ impl World {
             entries: Vec::new(),
         };
         self.seen = store.view();
+        // A restore loses the writes since the backup on purpose.
+        self.members[m].lost = None;
         self.members[m].disk.replace(log, self.seen.snapshot());
         for follower in &mut self.followers {
             follower.topic.begins_again(self.seen.revision());
