@@ -1,7 +1,7 @@
 //! The Kubernetes vocabulary: keys, metadata, the kind registry, the schema table, selectors, quantities, patches, codecs,
 //! and requests, responses and `Status` as plain values.
 //!
-//! This crate does no IO and knows no store, no controller and no transport. Typed kinds are read-only views,
+//! This crate does no IO and knows no store, no controller and no transport. The accessors in [`typed`] only read,
 //! because a typed round trip would drop fields. Stored objects come from JSON values through the schema table.
 
 pub mod aggregation;
@@ -35,6 +35,8 @@ pub mod selector;
 pub mod settings;
 mod status;
 pub mod storage;
+pub mod taint;
+pub mod typed;
 pub mod yaml;
 
 pub use canonical::{canonical_json, write_canonical_json};

@@ -138,6 +138,11 @@ impl Object {
         &self.metadata
     }
 
+    /// Whether the object has a `deletionTimestamp`.
+    pub fn is_terminating(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
+
     /// Its selectable fields.
     pub fn attributes(&self) -> &Attributes {
         &self.attributes

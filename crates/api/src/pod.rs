@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::Quantity;
+use crate::typed::{Container, Node, PodSpec, ResourceList};
 
 /// The entry of a node's `status.declaredFeatures` for the restart action `RestartAllContainers`.
 pub const FEATURE_RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
@@ -19,6 +20,9 @@ pub const CONTAINER_LISTS: [(&str, &str); 2] =
 
 /// The resources that a resize may change.
 pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
+
+/// Resources with this prefix are settings of a pod's runtime, so a node never runs out of them.
+pub const RUNTIME_RESOURCE_PREFIX: &str = "coracle.dev/";
 
 /// The sysctls that concern the pod alone, each with the minor version of Kubernetes that first allowed it.
 pub const SAFE_SYSCTLS: [(&str, i64); 12] = [
@@ -39,9 +43,19 @@ pub const SAFE_SYSCTLS: [(&str, i64); 12] = [
 /// Amounts by the name of their resource.
 pub type Amounts = BTreeMap<String, Quantity>;
 
+/// Whether a pod in this phase has ended for good.
+pub fn is_terminal(phase: &str) -> bool {
+    matches!(phase, "Succeeded" | "Failed")
+}
+
+/// Whether an init container with this `restartPolicy` keeps running beside the main containers.
+pub fn is_sidecar(restart_policy: &str) -> bool {
+    restart_policy == "Always"
+}
+
 /// The init containers of a spec, then its main containers.
 pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
-    CONTAINER_LISTS.into_iter().flat_map(|(list, _)| items(&spec[list]))
+    PodSpec(spec).init_and_main_containers().map(Container::json)
 }
 
 /// The amount in a JSON string or number; `None` for every other value.
@@ -52,8 +66,8 @@ pub fn quantity(value: &Value) -> Option<Quantity> {
 /// The room that a pod takes on its node: `spec.resources` or else its containers' requests, and its overhead.
 pub fn requests(spec: &Value) -> Amounts {
     let mut sum = of_containers(spec, "requests");
-    sum.extend(amounts(&spec["resources"]["requests"]));
-    combine(&mut sum, amounts(&spec["overhead"]), Quantity::plus);
+    sum.extend(amounts(PodSpec(spec).resources().requests()));
+    combine(&mut sum, amounts(PodSpec(spec).overhead()), Quantity::plus);
     sum
 }
 
@@ -62,9 +76,10 @@ pub fn requests(spec: &Value) -> Amounts {
 /// Source: <https://kubernetes.io/docs/concepts/workloads/pods/sidecar-containers/#resource-sharing-within-containers>.
 pub fn of_containers(spec: &Value, list: &str) -> Amounts {
     let (mut running, mut peak) = (Amounts::new(), Amounts::new());
-    for container in items(&spec["initContainers"]) {
-        let mut own = amounts(&container["resources"][list]);
-        if container["restartPolicy"] == "Always" {
+    let of = |container: Container<'_>| amounts(ResourceList(&container.resources().json()[list]));
+    for container in PodSpec(spec).init_containers() {
+        let mut own = of(container);
+        if container.is_sidecar() {
             combine(&mut running, own, Quantity::plus);
             continue;
         }
@@ -74,16 +89,15 @@ pub fn of_containers(spec: &Value, list: &str) -> Amounts {
         }
         combine(&mut peak, own, Quantity::max);
     }
-    for container in items(&spec["containers"]) {
-        combine(&mut running, amounts(&container["resources"][list]), Quantity::plus);
+    for container in PodSpec(spec).containers() {
+        combine(&mut running, of(container), Quantity::plus);
     }
     combine(&mut running, peak, Quantity::max);
     running
 }
 
-fn amounts(list: &Value) -> Amounts {
-    let entries = list.as_object().into_iter().flatten();
-    entries.map(|(name, amount)| (name.clone(), quantity(amount).unwrap_or_default())).collect()
+fn amounts(list: ResourceList<'_>) -> Amounts {
+    list.entries().map(|(name, amount)| (name.to_owned(), amount)).collect()
 }
 
 fn combine(into: &mut Amounts, other: Amounts, with: fn(Quantity, Quantity) -> Quantity) {
@@ -122,7 +136,7 @@ fn restarts_all(rule: &Value) -> bool {
 
 /// Whether a Node declares a feature.
 pub fn is_declared(node: &Value, feature: &str) -> bool {
-    items(&node["status"]["declaredFeatures"]).any(|declared| declared == feature)
+    Node(node).status().declared_features().any(|declared| declared == feature)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

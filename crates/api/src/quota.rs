@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, SERVICES};
 use crate::storage::{self, items};
+use crate::typed::{Container, PersistentVolumeClaim, Pod};
 use crate::{GroupResource, Quantity};
 
 /// Quantities by resource name.
@@ -139,7 +140,7 @@ impl Usage {
         let crossing = crosses_namespaces(&spec["affinity"]).then_some("CrossNamespacePodAffinity");
         self.scopes.extend([lifetime, effort].into_iter().chain(crossing).map(|scope| (scope, Some(String::new()))));
         self.scopes.push(("PriorityClass", spec["priorityClassName"].as_str().map(str::to_owned)));
-        if matches!(status["phase"].as_str(), Some("Succeeded" | "Failed")) {
+        if Pod(pod).is_terminal() {
             return;
         }
         self.count("pods", 1);
@@ -164,7 +165,7 @@ impl Usage {
     fn add_claim(&mut self, claim: &Value) {
         let status = &claim["status"];
         let allocated = Quantity::of(&status["allocatedResources"]["storage"]).unwrap_or_default();
-        let bytes = storage::requested(claim).max(allocated).units();
+        let bytes = PersistentVolumeClaim(claim).requested().max(allocated).units();
         self.count("requests.storage", bytes);
         if let Some(class) = storage::class_name(claim) {
             self.count(format!("{class}{OF_STORAGE_CLASS}requests.storage"), bytes);
@@ -219,7 +220,7 @@ pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
             for (name, wanted) in amounts(&container["resources"][list]) {
                 let actual = reported.and_then(|one| Quantity::of(&one["resources"][list][&name])).unwrap_or_default();
                 let at_once = running.get(&name).copied().unwrap_or_default().plus(wanted.max(actual));
-                if containers == "containers" || container["restartPolicy"] == "Always" {
+                if containers == "containers" || Container(container).is_sidecar() {
                     running.insert(name.clone(), at_once);
                 }
                 let most = peak.entry(name).or_default();

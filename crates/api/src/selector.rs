@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-pub use self::node::NodeTerm;
+pub use self::node::{NodeTerm, RequiredNodes};
 
 mod node;
 mod parse;

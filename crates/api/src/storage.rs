@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
+use crate::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass, TopologySelectorLabelRequirement, Volume};
 use crate::{Fields, LabelSelector, Object, ObjectKey, Quantity};
 
 /// The provisioner and CSI driver name of volumes that are folders of a node.
@@ -40,11 +41,11 @@ pub mod attribute {
 }
 
 /// The name of the claim behind an item of a pod's `spec.volumes`, generic ephemeral volumes included.
-pub fn claim_name(pod: &str, volume: &Value) -> Option<String> {
-    if volume["ephemeral"].is_object() {
-        return Some(format!("{pod}-{}", volume["name"].as_str()?));
+pub fn claim_name(pod: &str, volume: Volume<'_>) -> Option<String> {
+    if volume.ephemeral().exists() {
+        return Some(format!("{pod}-{}", volume.name()));
     }
-    volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
+    volume.persistent_volume_claim().present().map(|source| source.claim_name().to_owned())
 }
 
 /// The claims of a stored pod.
@@ -62,12 +63,6 @@ pub fn claim_of(volume: &Object) -> Option<ObjectKey> {
 /// The value of [`attribute::CLAIM`] for this claim.
 pub fn claim_attribute(claim: &ObjectKey) -> String {
     format!("{}/{}", claim.namespace, claim.name)
-}
-
-/// The volume that a claim names.
-pub fn volume_of(claim: &Value) -> Option<ObjectKey> {
-    let name = claim["spec"]["volumeName"].as_str().filter(|name| !name.is_empty())?;
-    Some(ObjectKey::new(PERSISTENT_VOLUMES, "", name))
 }
 
 /// The class that a claim or a volume names. An empty name asks for no class; `None` leaves the choice to the cluster.
@@ -95,91 +90,103 @@ pub fn default_class<'a>(classes: impl Iterator<Item = &'a Arc<Object>>) -> Opti
     Some(&newest.key().name)
 }
 
-/// Whether the claims of a class stay unbound until the scheduler has chosen a node.
-pub fn waits_for_consumer(class: &Value) -> bool {
-    class["volumeBindingMode"] == "WaitForFirstConsumer"
+impl StorageClass<'_> {
+    /// Whether the claims of the class stay unbound until the scheduler has chosen a node.
+    pub fn waits_for_consumer(self) -> bool {
+        self.volume_binding_mode() == Some("WaitForFirstConsumer")
+    }
+
+    /// Whether `allowedTopologies` admits a node with these labels.
+    pub fn allows(self, labels: &BTreeMap<String, String>) -> bool {
+        let holds = |wanted: TopologySelectorLabelRequirement<'_>| {
+            labels.get(wanted.key()).is_some_and(|label| wanted.values().any(|value| value == label))
+        };
+        let mut terms = self.allowed_topologies();
+        terms.is_empty() || terms.any(|term| term.match_label_expressions().all(holds))
+    }
 }
 
-/// Whether `allowedTopologies` of a class admits a node with these labels.
-pub fn allows(class: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let holds = |expression: &Value| {
-        let label = expression["key"].as_str().and_then(|key| labels.get(key));
-        label.is_some_and(|label| items(&expression["values"]).iter().any(|value| value == label))
-    };
-    let terms = items(&class["allowedTopologies"]);
-    terms.is_empty() || terms.iter().any(|term| items(&term["matchLabelExpressions"]).iter().all(holds))
+impl PersistentVolumeClaim<'_> {
+    /// The volume that the claim names.
+    pub fn volume_key(self) -> Option<ObjectKey> {
+        let name = self.spec().volume_name();
+        (!name.is_empty()).then(|| ObjectKey::new(PERSISTENT_VOLUMES, "", name))
+    }
+
+    /// The bytes that the claim requests.
+    pub fn requested(self) -> Quantity {
+        self.spec().resources().requests().get("storage").unwrap_or_default()
+    }
 }
 
-/// The bytes that a claim requests.
-pub fn requested(claim: &Value) -> Quantity {
-    Quantity::of(&claim["spec"]["resources"]["requests"]["storage"]).unwrap_or_default()
-}
+impl<'a> PersistentVolume<'a> {
+    /// The bytes that the volume offers.
+    pub fn capacity(self) -> Quantity {
+        self.spec().capacity().get("storage").unwrap_or_default()
+    }
 
-/// The bytes that a volume offers.
-pub fn capacity(volume: &Value) -> Quantity {
-    Quantity::of(&volume["spec"]["capacity"]["storage"]).unwrap_or_default()
-}
+    /// The node of a local volume; `None` for a volume of any other driver.
+    pub fn local_node(self) -> Option<&'a str> {
+        let source = self.spec().csi();
+        source.volume_attributes().get("node").filter(|_| source.driver() == LOCAL_DRIVER)
+    }
 
-/// Why a volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to [`offers`].
-pub fn mismatch(claim: &Value, volume: &Value) -> Option<&'static str> {
-    let (wanted, offered) = (&claim["spec"], &volume["spec"]);
-    let differs =
-        |field: &str| wanted[field].as_str().unwrap_or_default() != offered[field].as_str().unwrap_or_default();
-    let lacks_mode = items(&wanted["accessModes"]).iter().any(|mode| !items(&offered["accessModes"]).contains(mode));
-    let reasons = [
-        (volume["metadata"]["deletionTimestamp"].is_string(), "the volume is marked for deletion"),
-        (capacity(volume) < requested(claim), "requested PV is too small"),
-        (
-            class_name(claim).unwrap_or_default() != class_name(volume).unwrap_or_default(),
-            "storageClassName does not match",
-        ),
-        (differs("volumeAttributesClassName"), "volumeAttributesClassName does not match"),
-        (differs("volumeMode"), "incompatible volumeMode"),
-        (lacks_mode, "incompatible accessMode"),
-    ];
-    reasons.into_iter().find_map(|(holds, why)| holds.then_some(why))
+    /// Whether `spec.claimRef` means this claim, and not an earlier one of the same name.
+    pub fn is_reserved_for(self, claim: PersistentVolumeClaim<'_>) -> bool {
+        let (reference, metadata) = (self.spec().claim_ref(), claim.metadata());
+        (reference.namespace(), reference.name()) == (metadata.namespace(), metadata.name())
+            && ["", metadata.uid()].contains(&reference.uid())
+    }
+
+    /// Why the volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to [`offers`].
+    pub fn mismatch(self, claim: PersistentVolumeClaim<'_>) -> Option<&'static str> {
+        let (wanted, offered) = (claim.spec(), self.spec());
+        let differ = |one: Option<&str>, other: Option<&str>| one.unwrap_or_default() != other.unwrap_or_default();
+        let attributes_differ = differ(wanted.volume_attributes_class_name(), offered.volume_attributes_class_name());
+        let lacks_mode = wanted.access_modes().any(|mode| offered.access_modes().all(|own| own != mode));
+        let reasons = [
+            (self.metadata().deletion_timestamp().is_some(), "the volume is marked for deletion"),
+            (self.capacity() < claim.requested(), "requested PV is too small"),
+            (differ(class_name(claim.json()), class_name(self.json())), "storageClassName does not match"),
+            (attributes_differ, "volumeAttributesClassName does not match"),
+            (differ(wanted.volume_mode(), offered.volume_mode()), "incompatible volumeMode"),
+            (lacks_mode, "incompatible accessMode"),
+        ];
+        reasons.into_iter().find_map(|(holds, why)| holds.then_some(why))
+    }
+
+    /// The merge patch that reserves the volume for a claim.
+    pub fn reservation(self, claim: PersistentVolumeClaim<'_>) -> Value {
+        let metadata = claim.metadata();
+        let mut patch = json!({"spec": {"claimRef": {
+            "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": metadata.namespace(), "name": metadata.name(),
+            "uid": metadata.uid(), "resourceVersion": metadata.resource_version(),
+        }}});
+        if !self.spec().claim_ref().exists() {
+            patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
+        }
+        patch
+    }
 }
 
 /// A stored object with its decoded value.
 pub type Decoded = (Arc<Object>, Arc<Value>);
 
 /// Those of the free volumes that can serve a claim, best first: the fewest access modes, then the smallest.
-pub fn offers(claim: &Value, free: impl Iterator<Item = Decoded>) -> Vec<Decoded> {
-    let selector = match &claim["spec"]["selector"] {
+pub fn offers(claim: PersistentVolumeClaim<'_>, free: impl Iterator<Item = Decoded>) -> Vec<Decoded> {
+    let selector = match claim.spec().selector() {
         Value::Null => LabelSelector::everything(),
         selector => LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::nothing()),
     };
-    let serves =
-        |(object, volume): &Decoded| selector.matches(&object.metadata().labels) && mismatch(claim, volume).is_none();
+    let serves = |(object, volume): &Decoded| {
+        selector.matches(&object.metadata().labels) && PersistentVolume(volume).mismatch(claim).is_none()
+    };
     let mut found: Vec<Decoded> = free.filter(serves).collect();
-    found.sort_by_cached_key(|(_, volume)| (items(&volume["spec"]["accessModes"]).len(), capacity(volume)));
+    found.sort_by_cached_key(|(_, volume)| {
+        let volume = PersistentVolume(volume);
+        (volume.spec().access_modes().len(), volume.capacity())
+    });
     found
-}
-
-/// Whether `spec.claimRef` of a volume means this claim, and not an earlier one of the same name.
-pub fn is_reserved_for(volume: &Value, claim: &Value) -> bool {
-    let (reference, metadata) = (&volume["spec"]["claimRef"], &claim["metadata"]);
-    let agrees = |field: &str| reference[field] == metadata[field];
-    agrees("namespace") && agrees("name") && (agrees("uid") || reference["uid"].is_null())
-}
-
-/// The merge patch that reserves a volume for a claim.
-pub fn reservation(volume: &Value, claim: &Value) -> Value {
-    let metadata = &claim["metadata"];
-    let mut patch = json!({"spec": {"claimRef": {
-        "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": metadata["namespace"], "name": metadata["name"],
-        "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"],
-    }}});
-    if volume["spec"]["claimRef"].is_null() {
-        patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
-    }
-    patch
-}
-
-/// The node of a local volume; `None` for a volume of any other driver.
-pub fn local_node(volume: &Value) -> Option<&str> {
-    let source = &volume["spec"]["csi"];
-    source["volumeAttributes"]["node"].as_str().filter(|_| source["driver"] == LOCAL_DRIVER)
 }
 
 /// The sentence for a pod whose local volume is out of reach. `state` completes "which is".

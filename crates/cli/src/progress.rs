@@ -96,9 +96,7 @@ async fn state(connection: &Connection, object: &Value) -> Result<State> {
     let name = now["metadata"]["name"].as_str().unwrap_or_default();
     let title = format!("{}/{name}", object["kind"].as_str().unwrap_or_default().to_lowercase());
     if object["kind"] == "Pod" {
-        let ready = now["status"]["conditions"].as_array().is_some_and(|conditions| {
-            conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-        });
+        let ready = coracle::api::typed::Pod(&now).is_ready();
         let done = now["status"]["phase"] == "Succeeded";
         let text = if ready { "ready".to_owned() } else { waiting(std::slice::from_ref(&now)) };
         return Ok(State { title, text, ready: ready || done });

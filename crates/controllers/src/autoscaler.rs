@@ -11,15 +11,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
+use coracle_api::typed::{Condition, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
 use coracle_api::{Object, ObjectKey, Response, Uid};
 use coracle_base::Instant;
 use serde_json::{Value, json};
 
 use self::behavior::History;
 use self::metric::Metric;
-use self::replicas::Workload;
+use self::replicas::Target;
 use self::targets::Targets;
-use crate::object::{count, list, notice, number, patch_status, read, set_condition, text, warning};
+use crate::object::{conditions_of, count, notice, patch_status, read, set_condition, warning};
 use crate::scale::Scale;
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch};
 
@@ -64,22 +65,18 @@ impl Controller for AutoscalerController {
             return Outcome::default();
         };
         let (state, now) = (self.states.entry(key.clone()).or_default(), context.now.mono);
-        if state.uid != object.metadata().uid || state.spec["scaleTargetRef"] != value["spec"]["scaleTargetRef"] {
+        let spec = HorizontalPodAutoscaler(&value).spec();
+        if state.uid != object.metadata().uid
+            || HorizontalPodAutoscalerSpec(&state.spec).scale_target_ref() != spec.scale_target_ref()
+        {
             *state = State { uid: object.metadata().uid.clone(), ..State::default() };
         }
-        if state.spec != value["spec"] {
-            (state.spec, state.next_round) = (value["spec"].clone(), now);
+        if state.spec != *spec.json() {
+            (state.spec, state.next_round) = (spec.json().clone(), now);
             state.answers.clear();
         }
-        let conditions = list(&value["status"]["conditions"]).to_vec();
-        let mut round = Round {
-            context,
-            object: &object,
-            spec: &value["spec"],
-            status: json!({}),
-            conditions,
-            actions: Vec::new(),
-        };
+        let conditions = conditions_of(&value);
+        let mut round = Round { context, object: &object, spec, status: json!({}), conditions, actions: Vec::new() };
         if let Some(failure) = context.refusals.last().iter().find(|failure| failure.target != *key) {
             state.history.undo_change();
             let message =
@@ -126,7 +123,7 @@ impl Controller for AutoscalerController {
 struct Round<'a> {
     context: Context<'a>,
     object: &'a Object,
-    spec: &'a Value,
+    spec: HorizontalPodAutoscalerSpec<'a>,
     status: Value,
     conditions: Vec<Value>,
     actions: Vec<Action>,
@@ -136,8 +133,8 @@ impl Round<'_> {
     /// Decides, or returns the requests for the metrics that the decision needs.
     fn run(&mut self, state: &mut State, targets: &mut Targets) -> Option<Vec<Action>> {
         let (view, key, spec) = (self.context.view, self.object.key(), self.spec);
-        let [version, kind, name] = ["apiVersion", "kind", "name"].map(|field| text(&spec["scaleTargetRef"][field]));
-        let scale = match Scale::of(view, &key.namespace, version, kind, name) {
+        let target = spec.scale_target_ref();
+        let scale = match Scale::of(view, &key.namespace, target.api_version(), target.kind(), target.name()) {
             Ok(scale) => scale,
             Err(why) => {
                 self.fail(
@@ -150,7 +147,7 @@ impl Round<'_> {
         };
         self.set(ABLE, true, "SucceededGetScale", "the HPA controller was able to get the target's current scale");
         self.status["currentReplicas"] = count(scale.desired);
-        let (least, most) = (number(&spec["minReplicas"], 1), number(&spec["maxReplicas"], 1));
+        let (least, most) = (spec.min_replicas().unwrap_or(1), spec.max_replicas());
         if scale.desired == 0 {
             self.status["desiredReplicas"] = 0.into();
             self.set(
@@ -166,11 +163,11 @@ impl Round<'_> {
         } else if scale.desired < least {
             self.rescale(state, &scale, least, "Current number of replicas below Spec.MinReplicas");
         } else if let Some(selector) = &scale.selector {
-            let metrics: Vec<Metric<'_>> = list(&spec["metrics"]).iter().map(Metric::of).collect();
+            let metrics: Vec<Metric<'_>> = spec.metrics().map(Metric::of).collect();
             if state.answers.len() < metrics.len() {
                 return Some(metrics.iter().map(|metric| metric.request(view, key, selector)).collect());
             }
-            self.follow(state, &metrics, &Workload::of(self.context, &scale, selector, spec));
+            self.follow(state, &metrics, &Target::of(self.context, &scale, selector, spec));
         } else {
             self.fail(ACTIVE, "InvalidSelector", "the HPA target's scale is missing a selector");
         }
@@ -178,10 +175,10 @@ impl Round<'_> {
     }
 
     /// Scales to the largest size that a metric asks for, as far as the behavior allows.
-    fn follow(&mut self, state: &mut State, metrics: &[Metric<'_>], workload: &Workload<'_>) {
+    fn follow(&mut self, state: &mut State, metrics: &[Metric<'_>], target: &Target<'_>) {
         let (mut statuses, mut proposals, mut failure) = (Vec::new(), Vec::new(), None);
         for (metric, answer) in metrics.iter().zip(state.answers.values()) {
-            match workload.propose(metric, answer) {
+            match target.propose(metric, answer) {
                 Ok((replicas, current)) => {
                     statuses.push(metric.status(current));
                     proposals.push((replicas, metric.describe()));
@@ -194,7 +191,7 @@ impl Round<'_> {
             }
         }
         self.status["currentMetrics"] = statuses.into();
-        let current = workload.scale.desired;
+        let current = target.scale.desired;
         // A metric that is missing might have asked for more, so the others may not scale down.
         let largest = proposals.into_iter().max().filter(|(replicas, _)| failure.is_none() || *replicas >= current);
         let Some((proposal, name)) = largest else {
@@ -211,12 +208,12 @@ impl Round<'_> {
             &format!("the HPA was able to successfully calculate a replica count from {name}"),
         );
         let now = self.context.now.mono;
-        let (stable, (reason, message)) = state.history.stabilize(&self.spec["behavior"], current, proposal, now);
+        let (stable, (reason, message)) = state.history.stabilize(self.spec.behavior(), current, proposal, now);
         self.set(ABLE, true, reason, message);
         let (wanted, (reason, message)) = state.history.limit(self.spec, current, stable, now);
         self.set("ScalingLimited", wanted != stable, reason, message);
         let why = if wanted > current { format!("{name} above target") } else { "All metrics below target".to_owned() };
-        self.rescale(state, workload.scale, wanted, &why);
+        self.rescale(state, target.scale, wanted, &why);
     }
 
     fn rescale(&mut self, state: &mut State, scale: &Scale, wanted: i64, why: &str) {
@@ -250,7 +247,7 @@ impl Round<'_> {
     }
 
     fn fail(&mut self, condition: &str, reason: &'static str, message: &str) {
-        if !self.conditions.iter().any(|known| known["message"] == message) {
+        if !self.conditions.iter().any(|known| Condition(known).message() == message) {
             self.actions.push(warning(self.object, reason, message));
         }
         self.set(condition, false, reason, message);

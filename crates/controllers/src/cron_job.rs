@@ -13,19 +13,18 @@ use std::time::Duration;
 
 use coracle_api::cron::{Schedule, Zone};
 use coracle_api::resources::{CRON_JOB, CRON_JOBS, JOB, JOBS};
+use coracle_api::typed::{Condition, CronJob, CronJobSpec, Job, ObjectReference, seconds};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::EventType::{Normal, Warning};
-use crate::job::finished;
 use crate::manager::ACTIONS_MAX;
 use crate::object::{
-    controller_key, controller_reference, delete, from_template, list, patch_status, read, text, time, value_of,
-    warning,
+    controller_key, controller_reference, delete, from_template, notice, patch_status, read, value_of, warning,
 };
-use crate::workload::{REST_PER_POD, Workload};
+
+use crate::workload::{Owner, REST_PER_POD};
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Refusals, Verb, Watch};
 
 /// The annotation with the time of a Job's run. A Job of `kubectl create job --from` lacks it.
@@ -55,15 +54,15 @@ impl Controller for CronJobController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
-        let owner = Workload { object: &object, value: &value, gvk: CRON_JOB, finalizer: None };
-        if owner.is_going() {
+        let owner = Owner { object: &object, value: &value, gvk: CRON_JOB, finalizer: None };
+        if object.is_terminating() {
             return Outcome::default();
         }
         let mut actions = Vec::new();
-        let cron = CronJob { jobs: jobs_of(context.view, &object), spec: &value["spec"], owner };
+        let cron = Round { jobs: jobs_of(context.view, &object), spec: CronJob(&value).spec(), owner };
         cron.write_status(&mut actions);
         cron.prune(context.refusals, &mut actions);
-        let next = if cron.spec["suspend"] == true { None } else { cron.schedule(context.now.wall, &mut actions) };
+        let next = if cron.spec.suspend() == Some(true) { None } else { cron.schedule(context.now.wall, &mut actions) };
         let requeue_after = next.map(|at| at.saturating_since(context.now.wall));
         Outcome { actions, requeue_after, rest: REST_PER_POD * cron.jobs.len() as u32 }
     }
@@ -78,63 +77,65 @@ impl Controller for CronJobController {
     }
 }
 
-struct Job<'a> {
+struct OwnedJob<'a> {
     object: &'a Object,
     value: Arc<Value>,
 }
 
-impl Job<'_> {
+impl OwnedJob<'_> {
     /// `Complete` or `Failed`.
     fn end(&self) -> Option<&str> {
-        finished(&self.value).map(|condition| text(&condition["type"]))
+        Job(&self.value).finished().map(Condition::r#type)
+    }
+
+    /// The annotation [`SCHEDULED`].
+    fn scheduled(&self) -> Option<&str> {
+        Job(&self.value).metadata().annotations().get(SCHEDULED)
     }
 
     fn stays(&self) -> bool {
-        self.object.metadata().deletion_timestamp.is_none()
+        !self.object.is_terminating()
     }
 }
 
-fn jobs_of<'a>(view: &'a View, owner: &Object) -> BTreeMap<&'a str, Job<'a>> {
+fn jobs_of<'a>(view: &'a View, owner: &Object) -> BTreeMap<&'a str, OwnedJob<'a>> {
     let Some(uid) = &owner.metadata().uid else { return BTreeMap::new() };
     view.owned_by(uid)
         .filter(|job| job.key().resource == JOBS && job.key().namespace == owner.key().namespace)
         .filter(|job| job.metadata().controller().is_some_and(|controller| controller.uid == *uid))
-        .filter_map(|object| Some((&*object.key().name, Job { object, value: value_of(view, object)? })))
+        .filter_map(|object| Some((&*object.key().name, OwnedJob { object, value: value_of(view, object)? })))
         .collect()
 }
 
-struct CronJob<'a> {
-    owner: Workload<'a>,
-    spec: &'a Value,
+struct Round<'a> {
+    owner: Owner<'a>,
+    spec: CronJobSpec<'a>,
     /// By name.
-    jobs: BTreeMap<&'a str, Job<'a>>,
+    jobs: BTreeMap<&'a str, OwnedJob<'a>>,
 }
 
-impl<'a> CronJob<'a> {
+impl<'a> Round<'a> {
     /// The unfinished Jobs of the schedule. A manual Job neither blocks a run nor is replaced by one.
-    fn active(&self) -> impl Iterator<Item = &Job<'a>> {
-        self.jobs
-            .values()
-            .filter(|job| job.end().is_none() && job.value["metadata"]["annotations"][SCHEDULED].is_string())
+    fn active(&self) -> impl Iterator<Item = &OwnedJob<'a>> {
+        self.jobs.values().filter(|job| job.end().is_none() && job.scheduled().is_some())
     }
 
     fn write_status(&self, actions: &mut Vec<Action>) {
-        let old = &self.owner.value["status"];
-        let reference = |job: &Job<'_>| {
-            let (key, uid) = (job.object.key(), &job.value["metadata"]["uid"]);
+        let old = CronJob(self.owner.value).status();
+        let reference = |job: &OwnedJob<'_>| {
+            let (key, uid) = (job.object.key(), Job(&job.value).metadata().uid());
             json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": &*key.namespace, "name": &*key.name, "uid": uid})
         };
         let active: Vec<Value> = self.active().take(ACTIVE_MAX).map(reference).collect();
-        let successes = self.jobs.values().map(|job| &job.value["status"]["completionTime"]);
-        let success = successes.chain([&old["lastSuccessfulTime"]]).max_by_key(|at| time(at));
+        let successes = self.jobs.values().map(|job| Job(&job.value).status().completion_time());
+        let success = successes.chain([old.last_successful_time()]).flatten().max().map(Timestamp::rfc3339);
         let status = json!({"active": (!active.is_empty()).then_some(active), "lastSuccessfulTime": success});
         actions.extend(patch_status(self.owner.object, self.owner.value, status));
-        let names: BTreeSet<&str> =
-            list(&old["active"]).iter().take(ACTIVE_MAX).map(|job| text(&job["name"])).collect();
+        let names: BTreeSet<&str> = old.active().take(ACTIVE_MAX).map(ObjectReference::name).collect();
         actions.extend(names.into_iter().filter_map(|name| {
             let end = self.jobs.get(name)?.end()?;
             let event =
-                self.owner.event(Normal, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}"));
+                notice(self.owner.object, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}"));
             Some(event.after([self.owner.object.key().clone()]))
         }));
     }
@@ -142,57 +143,62 @@ impl<'a> CronJob<'a> {
     /// Deletes the finished Jobs beyond the history limits, once the status has recorded their runs and their success.
     fn prune(&self, refusals: &Refusals, actions: &mut Vec<Action>) {
         let mut surplus = Vec::new();
-        for (end, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
-            let Some(limit) = self.spec[limit].as_u64() else { continue };
+        let limits = [
+            ("Complete", self.spec.successful_jobs_history_limit()),
+            ("Failed", self.spec.failed_jobs_history_limit()),
+        ];
+        for (end, limit) in limits {
+            let Some(Ok(limit)) = limit.map(usize::try_from) else { continue };
             let mut jobs: Vec<_> =
                 self.jobs.values().rev().filter(|job| job.end() == Some(end) && job.stays()).collect();
-            jobs.sort_by_cached_key(|job| Reverse(time(&job.value["status"]["startTime"])));
-            surplus.extend(jobs.into_iter().skip(limit as usize));
+            jobs.sort_by_cached_key(|job| Reverse(Job(&job.value).status().start_time()));
+            surplus.extend(jobs.into_iter().skip(limit));
         }
         // Without its Job, a run that the status lacks would start again.
-        let recorded = time(&self.owner.value["status"]["lastScheduleTime"]);
-        surplus.retain(|job| time(&job.value["metadata"]["annotations"][SCHEDULED]) <= recorded);
+        let recorded = CronJob(self.owner.value).status().last_schedule_time();
+        surplus.retain(|job| job.scheduled().and_then(|at| Timestamp::parse(at).ok()) <= recorded);
         let batch = refusals.pick(surplus, PRUNED_MAX, |job| job.object.key());
         let own = self.owner.object.key();
         actions.extend(batch.into_iter().flat_map(|job| self.delete(job)).map(|action| action.after([own.clone()])));
     }
 
-    fn delete(&self, job: &Job<'_>) -> [Action; 2] {
-        let event = self.owner.event(Normal, "SuccessfulDelete", format!("Deleted job {}", job.object.key().name));
+    fn delete(&self, job: &OwnedJob<'_>) -> [Action; 2] {
+        let event = notice(self.owner.object, "SuccessfulDelete", format!("Deleted job {}", job.object.key().name));
         delete(job.object, Some("Background")).then(event)
     }
 
     fn timetable(&self) -> Result<(Schedule, Zone), Action> {
-        let zone = self.spec["timeZone"].as_str().map_or(Some(Zone::UTC), Zone::named).ok_or_else(|| {
-            self.owner.event(Warning, "UnknownTimeZone", format!("invalid timeZone: {}", self.spec["timeZone"]))
+        let zone = self.spec.time_zone().map_or(Some(Zone::UTC), Zone::named).ok_or_else(|| {
+            warning(
+                self.owner.object,
+                "UnknownTimeZone",
+                format!("invalid timeZone: {:?}", self.spec.time_zone().unwrap_or_default()),
+            )
         })?;
-        let schedule = Schedule::parse(text(&self.spec["schedule"]))
-            .map_err(|why| self.owner.event(Warning, "UnparseableSchedule", format!("unparseable schedule: {why}")))?;
+        let schedule = Schedule::parse(self.spec.schedule())
+            .map_err(|why| warning(self.owner.object, "UnparseableSchedule", format!("unparseable schedule: {why}")))?;
         Ok((schedule, zone))
     }
 
     /// Starts the latest run that is due. Returns the time of the next one.
     fn schedule(&self, now: Timestamp, actions: &mut Vec<Action>) -> Option<Timestamp> {
         let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
-        let last = time(&self.owner.value["status"]["lastScheduleTime"]).or(self
-            .owner
-            .object
-            .metadata()
-            .creation_timestamp)?;
-        let deadline = self.spec["startingDeadlineSeconds"].as_u64().map_or(Duration::MAX, Duration::from_secs);
+        let cron_job = CronJob(self.owner.value);
+        let last = cron_job.status().last_schedule_time().or(cron_job.metadata().creation_timestamp())?;
+        let deadline = self.spec.starting_deadline_seconds().map_or(Duration::MAX, seconds);
         let is_in_time = |run: &Timestamp| now.truncate_to_secs().saturating_since(*run) <= deadline;
         let mut due = schedule.due(&zone, last, now);
         match due.next() {
             Some(run) if is_in_time(&run) => {
                 if due.take_while(is_in_time).nth(MISSED_MAX - 1).is_some() {
                     let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-                    actions.push(self.owner.event(Warning, "TooManyMissedTimes", message.into()));
+                    actions.push(warning(self.owner.object, "TooManyMissedTimes", message));
                 }
                 self.start(run, &zone, actions);
             }
             Some(run) => {
-                actions.push(self.owner.event(
-                    Warning,
+                actions.push(warning(
+                    self.owner.object,
                     "MissSchedule",
                     format!("Missed scheduled time to start a job: {run}"),
                 ));
@@ -201,10 +207,10 @@ impl<'a> CronJob<'a> {
         }
         let next = schedule.next(&zone, last, now);
         if next.is_none() {
-            actions.push(self.owner.event(
-                Warning,
+            actions.push(warning(
+                self.owner.object,
                 "InvalidSchedule",
-                "The schedule has no run in the next five years".into(),
+                "The schedule has no run in the next five years",
             ));
         }
         next
@@ -216,26 +222,26 @@ impl<'a> CronJob<'a> {
         let key = ObjectKey::new(JOBS, &own.namespace, &name);
         if !self.jobs.contains_key(name.as_str()) {
             let mut replaced = Vec::new();
-            match text(&self.spec["concurrencyPolicy"]) {
+            match self.spec.concurrency_policy() {
                 "Forbid" if self.active().next().is_some() => {
                     let message =
                         "Not starting job because prior execution is running and concurrency policy is Forbid";
-                    return actions.push(self.owner.event(Normal, "JobAlreadyActive", message.into()));
+                    return actions.push(notice(self.owner.object, "JobAlreadyActive", message));
                 }
                 // A full list pushes the new Job into the next reconcile.
                 "Replace" => replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX)),
                 _ => {}
             }
-            let mut object = from_template(&self.spec["jobTemplate"], &JOB, &name);
+            let mut object = from_template(self.spec.job_template().json(), &JOB, &name);
             object["metadata"]["annotations"][SCHEDULED] = zone.rfc3339(run).into();
             object["metadata"]["ownerReferences"] = json!([controller_reference(self.owner.object, &CRON_JOB)]);
             actions.extend(replaced.iter().flat_map(|job| self.delete(job)));
             let create =
                 Action::Create { key: key.clone(), object }.after(replaced.iter().map(|job| job.object.key().clone()));
-            actions.extend(create.then(self.owner.event(Normal, "SuccessfulCreate", format!("Created job {name}"))));
+            actions.extend(create.then(notice(self.owner.object, "SuccessfulCreate", format!("Created job {name}"))));
         }
         // The patch names no resourceVersion. After a conflict a short Job could be gone already, and would run again.
-        let metadata = json!({"uid": self.owner.value["metadata"]["uid"]});
+        let metadata = json!({"uid": CronJob(self.owner.value).metadata().uid()});
         let patch = Patch::Merge(json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}));
         actions.push(Action::Patch { key: own.clone(), subresource: Some("status"), patch }.after([key]));
     }

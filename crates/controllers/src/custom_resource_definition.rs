@@ -5,14 +5,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_api::json::items;
 use coracle_api::registry::Definition;
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
+use coracle_api::typed::ObjectMeta;
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{condition, delete, list, patch, set_condition, text};
+use crate::object::{condition, delete, is_held_by, patch, set_condition};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How many actions one reconcile returns; the manager takes no more.
@@ -66,7 +68,7 @@ const NAMES: [(&str, &str); 5] = [
 ];
 
 fn names_at<'a>(names: &'a Value, field: &'static str) -> impl Iterator<Item = Name<'a>> {
-    let all = list(&names[field]).iter().chain([&names[field]]).filter_map(Value::as_str);
+    let all = items(names, field).iter().chain([&names[field]]).filter_map(Value::as_str);
     all.map(move |name| (matches!(field, "kind" | "listKind"), name))
 }
 
@@ -77,8 +79,8 @@ fn names_in(names: &Value) -> impl Iterator<Item = Name<'_>> {
 const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
 
 fn is_settled(definition: &Definition) -> bool {
-    let recorded = || condition(list(&definition.status["conditions"]), APPROVAL).map(|found| text(&found["message"]));
-    definition.is_accepted() && approval(definition).is_none_or(|(.., message)| recorded() == Some(&message))
+    let recorded = || condition(items(&definition.status, "conditions"), APPROVAL).message();
+    definition.is_accepted() && approval(definition).is_none_or(|(.., message)| recorded() == message)
 }
 
 /// Status, reason and message of the approval that the groups of the Kubernetes project need.
@@ -88,7 +90,7 @@ fn approval(definition: &Definition) -> Option<(&'static str, &'static str, Stri
         return None;
     }
     let metadata = ANNOTATION.read(&definition.object.metadata_json()).ok()?;
-    Some(match metadata["annotations"][Definition::APPROVAL].as_str()? {
+    Some(match ObjectMeta(&metadata).annotations().get(Definition::APPROVAL)? {
         why if why.starts_with("unapproved") => ("False", "UnapprovedAnnotation", format!("not approved: {why:?}")),
         url => ("True", "ApprovedAnnotation", format!("approved in {url}")),
     })
@@ -109,7 +111,7 @@ fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: T
         }
     }
     taken.extend(own);
-    let mut conditions = list(&definition.status["conditions"]).to_vec();
+    let mut conditions = items(&definition.status, "conditions").to_vec();
     let mut set =
         |name, status, reason, message: &str| set_condition(&mut conditions, name, status, reason, message, now);
     if let Some((reason, message)) = conflict {
@@ -125,7 +127,7 @@ fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: T
         set(APPROVAL, status, reason, &message);
     }
     let renamed = accepted.as_object().into_iter().flatten().any(|(field, name)| before[field] != *name);
-    (renamed || conditions != list(&definition.status["conditions"])).then(|| {
+    (renamed || conditions != items(&definition.status, "conditions")).then(|| {
         let status = json!({"status": {"acceptedNames": accepted, "conditions": conditions}});
         patch(&definition.object, Some("status"), status)
     })
@@ -146,12 +148,14 @@ impl Controller for CrdFinalizer {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Context { view, now, refusals, .. } = context;
-        let Some(object) = view.object(key).filter(|object| waits(object)) else { return Outcome::default() };
+        let Some(object) = view.object(key).filter(|object| is_held_by(object, Definition::FINALIZER)) else {
+            return Outcome::default();
+        };
         let registry = view.registry();
         if let Some(definition) = registry.definition_named(&key.name) {
             let remain = definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
             let all = view.list(&definition.group_resource, None).take_while(|_| remain);
-            let standing = all.filter(|object| object.metadata().deletion_timestamp.is_none());
+            let standing = all.filter(|object| !object.is_terminating());
             let batch = refusals.pick(standing, BATCH_MAX, |object| object.key());
             // A batch has refused objects only when no others are left, and then not always the same ones.
             let is_refused = batch.iter().any(|object| refusals.message(object.key()).is_some());
@@ -162,9 +166,9 @@ impl Controller for CrdFinalizer {
                 Some(why) => ("True", "InstanceDeletionFailed", format!("could not issue all deletes: {why}")),
                 None => ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress".into()),
             };
-            let mut conditions = list(&definition.status["conditions"]).to_vec();
+            let mut conditions = items(&definition.status, "conditions").to_vec();
             set_condition(&mut conditions, "Terminating", status, reason, &message, now.wall);
-            let is_news = conditions != list(&definition.status["conditions"]);
+            let is_news = conditions != items(&definition.status, "conditions");
             if is_news || remain {
                 let status =
                     is_news.then(|| patch(object, Some("status"), json!({"status": {"conditions": conditions}})));
@@ -177,11 +181,6 @@ impl Controller for CrdFinalizer {
     }
 }
 
-fn waits(definition: &Object) -> bool {
-    let metadata = definition.metadata();
-    metadata.deletion_timestamp.is_some() && metadata.finalizers.iter().any(|name| name == Definition::FINALIZER)
-}
-
 fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
     let resource = &object.key().resource;
     // Every custom group has a dot, so changes of pods and workloads cost no look-up.
@@ -189,6 +188,7 @@ fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let registry = view.registry();
-    let terminating = registry.definition(resource).filter(|definition| waits(&definition.object));
+    let terminating =
+        registry.definition(resource).filter(|definition| is_held_by(&definition.object, Definition::FINALIZER));
     terminating.map(|definition| definition.object.key().clone()).into_iter().collect()
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{CONTROLLER_REVISIONS, DAEMON_SET, DAEMON_SETS, NODES, PODS};
+use coracle_api::typed::Workload;
 use coracle_base::Rng;
 use serde_json::{Value, json};
 
@@ -157,12 +158,11 @@ impl<'a> Plan<'a> {
 
 fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut Vec<Action>) -> Value {
     let (view, set, newest) = (round.context.view, &round.set, hash(&round.history.newest));
-    let strategy = &set.value["spec"]["updateStrategy"];
-    let limit =
-        |name: &str, nodes: usize| share(&strategy["rollingUpdate"][name], nodes as i64, true).unwrap_or(0) as usize;
-    let rolls = strategy["type"] != "OnDelete";
-    let surges = rolls && limit("maxSurge", 1) > 0;
-    let placement = Placement::of(&set.value["spec"]["template"]["spec"]);
+    let strategy = Workload(set.value).spec().update_strategy();
+    let limit = |limit: &Value, nodes: usize| share(limit, nodes as i64, true).unwrap_or(0) as usize;
+    let rolls = strategy.r#type() != "OnDelete";
+    let surges = rolls && limit(strategy.rolling_update().max_surge(), 1) > 0;
+    let placement = Placement::of(Workload(set.value).spec().template().spec());
     let mut by_node = BTreeMap::<String, Vec<&PodEntry>>::new();
     for entry in &round.pods {
         by_node.entry(node_of(view, entry)).or_default().push(entry);
@@ -181,17 +181,19 @@ fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut
     // The pod garbage collector deletes the pods that are bound to a deleted node.
     plan.delete.extend(by_node.into_values().flatten().filter(|entry| entry.pod.spec.node_name.is_empty()));
     if surges {
-        plan.surge(round, &slots, limit("maxSurge", slots.len()));
+        plan.surge(round, &slots, limit(strategy.rolling_update().max_surge(), slots.len()));
     } else if rolls {
-        plan.replace(round, &slots, limit("maxUnavailable", slots.len()).max(1));
+        plan.replace(round, &slots, limit(strategy.rolling_update().max_unavailable(), slots.len()).max(1));
     }
     let doomed = round.ended.iter().chain(plan.delete.into_iter().filter(|entry| entry.is_active()));
     batches.delete(&doomed.cloned().collect::<Vec<_>>(), round.context.refusals, actions);
     let pods = plan.create.into_iter().map(|node| {
         let (key, mut pod) = set.new_pod(&format!("{}-", set.object.key().name), rng);
         pod["metadata"]["labels"][REVISION_LABEL] = newest.into();
-        if let Some(generation) = set.value["metadata"]["annotations"].get("deprecated.daemonset.template.generation") {
-            pod["metadata"]["labels"]["pod-template-generation"] = generation.clone();
+        if let Some(generation) =
+            Workload(set.value).metadata().annotations().get("deprecated.daemonset.template.generation")
+        {
+            pod["metadata"]["labels"]["pod-template-generation"] = generation.into();
         }
         placement.pin(&mut pod["spec"], node);
         (key, pod)

@@ -5,16 +5,19 @@
 
 use std::sync::Arc;
 
+use coracle_api::pod::is_terminal;
 use coracle_api::resources::{DEPLOYMENT, DEPLOYMENTS, PODS, REPLICA_SETS};
+use coracle_api::typed::{Workload, WorkloadSpec, WorkloadStatus};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::object::{
-    controller_key, controller_reference, list, number, owner_references, patch, read, selecting, selector_of, text,
-    value_of, warning,
+    conditions_of, controller_key, controller_reference, notice, owner_references, patch, read, selector_of, value_of,
+    warning,
 };
-use crate::{Action, Context, Controller, EventRecord, EventType, Failure, Outcome, Verb, Watch};
+use crate::workload::owners_of;
+use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
 mod revision;
 mod rollout;
@@ -33,10 +36,9 @@ impl Controller for DeploymentController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(DEPLOYMENTS),
-            Watch::of(REPLICA_SETS, deployments_of_set),
-            Watch::of_metadata(PODS, recreating_deployment_of_pod).when(|old, new| {
-                matches!(new.attribute("status.phase"), "Succeeded" | "Failed") || old.metadata() != new.metadata()
-            }),
+            Watch::of(REPLICA_SETS, |view, set| owners_of(view, set, &DEPLOYMENTS, "Deployment")),
+            Watch::of_metadata(PODS, recreating_deployment_of_pod)
+                .when(|old, new| is_terminal(new.attribute("status.phase")) || old.metadata() != new.metadata()),
         ]
     }
 
@@ -62,30 +64,25 @@ impl Controller for DeploymentController {
     }
 }
 
-fn deployments_of_set(view: &View, set: &Object) -> Vec<ObjectKey> {
-    if set.metadata().controller().is_some() {
-        return controller_key(set, &DEPLOYMENTS, "Deployment").into_iter().collect();
-    }
-    if set.metadata().labels.is_empty() { Vec::new() } else { selecting(view, &DEPLOYMENTS, set) }
-}
-
 /// Only `Recreate` waits for pods; every other strategy uses the sets' status.
 fn recreating_deployment_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let recreating = || {
         let set = view.by_uid(&pod.metadata().controller()?.uid)?;
         let key = controller_key(set, &DEPLOYMENTS, "Deployment")?;
         let deployment = value_of(view, view.object(&key)?)?;
-        (deployment["spec"]["strategy"]["type"] == "Recreate").then_some(key)
+        (recreates(&deployment)).then_some(key)
     };
     recreating().into_iter().collect()
 }
 
+fn recreates(deployment: &Value) -> bool {
+    Workload(deployment).spec().strategy().r#type() == "Recreate"
+}
+
 fn refuse_to_select_everything(object: &Object, value: &Value) -> Outcome {
     let message = "This deployment is selecting all pods. A non-empty selector is required.";
-    let uid = object.metadata().uid.as_ref();
-    let mut actions =
-        vec![Action::Event(EventRecord::new(object.key(), uid, EventType::Warning, "SelectingAll", message))];
-    if number(&value["status"]["observedGeneration"], 0) < object.metadata().generation {
+    let mut actions = vec![warning(object, "SelectingAll", message)];
+    if Workload(value).status().observed_generation() < object.metadata().generation {
         actions.push(patch(
             object,
             Some("status"),
@@ -99,7 +96,7 @@ fn refuse_to_select_everything(object: &Object, value: &Value) -> Outcome {
 fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<Action>) {
     let selector = selector_of(value);
     let own = &object.metadata().uid;
-    let going = object.metadata().deletion_timestamp.is_some();
+    let going = object.is_terminating();
     let (mut sets, mut claims) = (Vec::new(), Vec::new());
     for set in view.list(&REPLICA_SETS, Some(&object.key().namespace)) {
         let metadata = set.metadata();
@@ -135,20 +132,20 @@ struct ReplicaSet {
 impl ReplicaSet {
     fn of(view: &View, object: &Arc<Object>) -> Option<Self> {
         let value = value_of(view, object)?;
-        let replicas = number(&value["spec"]["replicas"], 1);
+        let replicas = Workload(&value).spec().replicas().unwrap_or(1);
         Some(Self { object: Arc::clone(object), value, replicas, target: replicas })
     }
 
     fn annotation(&self, name: &str) -> Option<&str> {
-        self.value["metadata"]["annotations"][name].as_str()
+        Workload(&self.value).metadata().annotations().get(name)
     }
 
-    fn reported(&self, field: &str) -> i64 {
-        number(&self.value["status"][field], 0)
+    fn status(&self) -> WorkloadStatus<'_> {
+        Workload(&self.value).status()
     }
 
     fn available(&self) -> i64 {
-        self.reported("availableReplicas")
+        self.status().available_replicas()
     }
 }
 
@@ -176,10 +173,10 @@ struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     fn new(context: Context<'a>, object: &'a Object, value: &'a Value, sets: Vec<ReplicaSet>) -> Self {
-        let replicas = number(&value["spec"]["replicas"], 1);
+        let replicas = Workload(value).spec().replicas().unwrap_or(1);
         let (max_surge, max_unavailable) = rollout::fenceposts(value, replicas);
         let new = sets.iter().position(|set| revision::same_template(&set.value, value));
-        let conditions = list(&value["status"]["conditions"]).to_vec();
+        let conditions = conditions_of(value);
         Self {
             context,
             object,
@@ -199,7 +196,7 @@ impl<'a> Rollout<'a> {
 
     /// One step of the rollout, and the status behind it.
     fn step(&mut self) {
-        if self.object.metadata().deletion_timestamp.is_some() {
+        if self.object.is_terminating() {
             return self.report();
         }
         self.note_pause();
@@ -212,11 +209,20 @@ impl<'a> Rollout<'a> {
             self.apply_targets();
             return self.report();
         }
-        if self.value["spec"]["strategy"]["type"] == "Recreate" { self.recreate() } else { self.roll() }
+        if recreates(self.value) { self.recreate() } else { self.roll() }
+    }
+
+    fn spec(&self) -> WorkloadSpec<'a> {
+        Workload(self.value).spec()
+    }
+
+    /// The sum of one count over the statuses of all sets.
+    fn sum<'s>(&'s self, count: impl Fn(WorkloadStatus<'s>) -> i64) -> i64 {
+        self.sets.iter().map(|set| count(set.status())).sum()
     }
 
     fn is_paused(&self) -> bool {
-        self.value["spec"]["paused"] == true
+        self.spec().paused()
     }
 
     /// A set with pods that was sized for another number of replicas.
@@ -268,13 +274,11 @@ impl<'a> Rollout<'a> {
     fn scaling_event(&self, set: &ObjectKey, from: i64, to: i64) -> Action {
         let direction = if to > from { "up" } else { "down" };
         let message = format!("Scaled {direction} replica set {} from {from} to {to}", set.name);
-        let uid = self.object.metadata().uid.as_ref();
-        Action::Event(EventRecord::new(self.object.key(), uid, EventType::Normal, "ScalingReplicaSet", message))
-            .after([set.clone()])
+        notice(self.object, "ScalingReplicaSet", message).after([set.clone()])
     }
 
     fn deadline(&self) -> Option<std::time::Duration> {
-        let seconds = u64::try_from(self.value["spec"]["progressDeadlineSeconds"].as_i64()?).ok()?;
+        let seconds = u64::try_from(self.spec().progress_deadline_seconds()?).ok()?;
         // The largest value means none.
         (seconds != i32::MAX as u64).then(|| std::time::Duration::from_secs(seconds))
     }
@@ -288,7 +292,7 @@ impl<'a> Rollout<'a> {
     /// The name of the set that conditions speak of, or of the deployment before there is one.
     fn subject(&self) -> String {
         match self.new {
-            Some(index) => format!("ReplicaSet {:?}", text(&self.sets[index].value["metadata"]["name"])),
+            Some(index) => format!("ReplicaSet {:?}", self.sets[index].object.key().name),
             None => format!("Deployment {:?}", self.object.key().name),
         }
     }

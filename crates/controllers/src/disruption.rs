@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS};
+use coracle_api::typed::{FromJson, PodDisruptionBudget, PodDisruptionBudgetSpec};
 use coracle_api::{ObjectKey, OwnerReference};
+use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::object::{list, notice, patch_status, read, selecting, selector_of, set_condition, time, warning};
+use crate::object::{conditions_of, notice, patch_status, read, selecting, selector_of, set_condition, warning};
 use crate::pod::PodEntry;
 use crate::scale::Scale;
 use crate::workload::share;
@@ -44,15 +46,12 @@ impl Controller for DisruptionController {
         let Some((object, budget)) = read(view, key) else { return Outcome::default() };
         let (selector, generation) = (selector_of(&budget), object.metadata().generation);
         let pods = pods.selected(&key.namespace, &selector);
-        let mut stale = budget["status"]["disruptedPods"].as_object().cloned().unwrap_or_default();
+        let mut stale = PodDisruptionBudget(&budget).status().disrupted_pods().as_object().cloned().unwrap_or_default();
         let (mut healthy, mut waits) = (0, Vec::new());
         for entry in pods.iter().filter(|entry| !entry.is_going()) {
             let name = &*entry.object.key().name;
-            match stale
-                .get(name)
-                .and_then(time)
-                .and_then(|since| DELETION_WAIT.checked_sub(now.wall.saturating_since(since)))
-            {
+            let since = stale.get(name).and_then(<Option<Timestamp>>::from_json);
+            match since.and_then(|since| DELETION_WAIT.checked_sub(now.wall.saturating_since(since))) {
                 Some(left) if !left.is_zero() => {
                     stale.remove(name);
                     waits.push(left);
@@ -60,7 +59,12 @@ impl Controller for DisruptionController {
                 _ => healthy += i64::from(entry.pod.is_ready()),
             }
         }
-        let (mut status, reason, message, event) = match counts(view, &key.namespace, &budget["spec"], &pods) {
+        let (mut status, reason, message, event) = match counts(
+            view,
+            &key.namespace,
+            PodDisruptionBudget(&budget).spec(),
+            &pods,
+        ) {
             Ok((expected, desired)) => {
                 let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
                 let status = json!({
@@ -68,7 +72,7 @@ impl Controller for DisruptionController {
                     "currentHealthy": healthy, "disruptionsAllowed": allowed,
                 });
                 let has_bare_pod = pods.iter().any(|pod| pod.object.metadata().controller().is_none());
-                let event = if has_bare_pod && !budget["spec"]["minAvailable"].is_number() {
+                let event = if has_bare_pod && !PodDisruptionBudget(&budget).spec().min_available().is_number() {
                     let why =
                         "the budget selects pods without a controller, which only a number in minAvailable can count";
                     Some(warning(&object, "UnmanagedPods", why))
@@ -88,7 +92,7 @@ impl Controller for DisruptionController {
                 )
             }
         };
-        let mut conditions = list(&budget["status"]["conditions"]).to_vec();
+        let mut conditions = conditions_of(&budget);
         let holds = if status["disruptionsAllowed"] == 0 { "False" } else { "True" };
         set_condition(&mut conditions, CONDITION, holds, reason, &message, now.wall);
         for own in conditions.iter_mut().filter(|condition| condition["type"] == CONDITION) {
@@ -110,8 +114,13 @@ impl Controller for DisruptionController {
 }
 
 /// `expectedPods` and `desiredHealthy`.
-fn counts(view: &View, namespace: &str, spec: &Value, pods: &[PodEntry]) -> Result<(i64, i64), String> {
-    let (least, most) = (&spec["minAvailable"], &spec["maxUnavailable"]);
+fn counts(
+    view: &View,
+    namespace: &str,
+    spec: PodDisruptionBudgetSpec<'_>,
+    pods: &[PodEntry],
+) -> Result<(i64, i64), String> {
+    let (least, most) = (spec.min_available(), spec.max_unavailable());
     if let Some(least) = least.as_i64() {
         return Ok((pods.len() as i64, least));
     }

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{ENDPOINT_SLICE, ENDPOINT_SLICES, NODES, PODS, SERVICE, SERVICES};
+use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICE, SERVICES};
+use coracle_api::typed::{Endpoint, EndpointSlice, SERVICE_NAME_LABEL, Service};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -14,19 +15,16 @@ use serde_json::{Value, json};
 
 use self::settled::Settled;
 use crate::manager::ACTIONS_MAX;
-use crate::object::{controller_reference, delete, list, patch, read, text, value_of, warning};
+use crate::object::{delete, patch, read, value_of, warning};
 use crate::pod::PodEntry;
-use crate::service::{self, hostname, is_headless, publishes_unready, services_of_pod, target_reference};
+use crate::service::{self, HEADLESS, hostname, services_of_pod, target_reference};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// How many endpoints a slice holds: Kubernetes' default.
 const SLICE_MAX: usize = 100;
 /// How long a service rests per pod between two looks at all of its pods.
 const REST_PER_POD: Duration = Duration::from_micros(5);
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// The EndpointSlice controller.
 #[derive(Debug)]
@@ -61,14 +59,14 @@ impl Controller for EndpointSliceController {
         let mut settled = self.settled.remove(key).unwrap_or_default();
         // Slices of a service that is gone are the garbage collector's.
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
-        if object.metadata().deletion_timestamp.is_some() {
+        if object.is_terminating() {
             return Outcome::default();
         }
-        let Some(selector) = service::selector(&value) else { return Outcome::default() };
+        let Some(selector) = service::selector(Service(&value)) else { return Outcome::default() };
         let mut pods = service::pods(context.pods, &key.namespace, &selector);
         let rest = REST_PER_POD * pods.len() as u32;
         settled.subtract(context.view, &object, &mut pods);
-        let plan = Plan { view: context.view, service: &object, value: &value, settled: &settled };
+        let plan = Plan { view: context.view, service: &object, value: Service(&value), settled: &settled };
         let (actions, existing) = (plan.actions(&pods, &mut self.rng), plan.existing());
         let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect();
         for slice in existing.iter().filter(|slice| !changed.contains(slice.object.key())) {
@@ -100,9 +98,7 @@ fn services_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
 }
 
 fn service_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
-    let labels = &slice.metadata().labels;
-    let ours = labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
-    let name = labels.get(SERVICE_NAME).filter(|_| ours);
+    let name = service::service_name(slice, MANAGER);
     name.map(|name| ObjectKey::new(SERVICES, &slice.key().namespace, name)).into_iter().collect()
 }
 
@@ -128,7 +124,7 @@ struct Changes {
 struct Plan<'a> {
     view: &'a View,
     service: &'a Object,
-    value: &'a Value,
+    value: Service<'a>,
     settled: &'a Settled,
 }
 
@@ -147,8 +143,9 @@ impl Plan<'_> {
         let mut existing = self.existing();
         let mut changes = Changes::default();
         for (ports, endpoints) in groups.into_values() {
-            let (of_group, others) =
-                existing.into_iter().partition(|slice: &Slice| list(&slice.value["ports"]) == ports.as_slice());
+            let (of_group, others) = existing
+                .into_iter()
+                .partition(|slice: &Slice| EndpointSlice(&slice.value).ports().json() == ports.as_slice());
             existing = others;
             self.place(&ports, endpoints, of_group, &mut changes);
         }
@@ -171,12 +168,12 @@ impl Plan<'_> {
     fn existing(&self) -> Vec<Slice> {
         let service = &self.service.key().name;
         self.view
-            .indexed(&ENDPOINT_SLICES, &format!("metadata.labels.{SERVICE_NAME}"), service)
+            .indexed(&ENDPOINT_SLICES, &format!("metadata.labels.{SERVICE_NAME_LABEL}"), service)
             .filter(|object| {
                 object.key().namespace == self.service.key().namespace && !self.settled.contains(object.key())
             })
-            .filter(|object| service_of_slice(self.view, object).first().is_some_and(|key| key.name == *service))
-            .filter(|object| object.metadata().deletion_timestamp.is_none())
+            .filter(|object| service::service_name(object, MANAGER) == Some(service))
+            .filter(|object| !object.is_terminating())
             .filter_map(|object| {
                 Some(Slice { object: Arc::clone(object), value: value_of(self.view, object)?, endpoints: Vec::new() })
             })
@@ -185,10 +182,10 @@ impl Plan<'_> {
 
     /// Leaves every endpoint in the slice it is in, fills the holes with new ones, and opens slices for the rest.
     fn place(&self, ports: &[Value], endpoints: Vec<Value>, mut slices: Vec<Slice>, changes: &mut Changes) {
-        let uid = |endpoint: &Value| text(&endpoint["targetRef"]["uid"]).to_owned();
+        let uid = |endpoint: &Value| Endpoint(endpoint).target_ref().uid().to_owned();
         let mut wanted: BTreeMap<String, Value> = endpoints.iter().map(|e| (uid(e), e.clone())).collect();
         for slice in &mut slices {
-            let stay = list(&slice.value["endpoints"]).iter().filter_map(|old| wanted.remove(&uid(old)));
+            let stay = EndpointSlice(&slice.value).endpoints().json().iter().filter_map(|old| wanted.remove(&uid(old)));
             slice.endpoints = stay.collect();
         }
         // In pod order, not in uid order.
@@ -222,8 +219,11 @@ impl Plan<'_> {
                 changed.insert(name.clone(), value.clone());
             }
         }
-        let same_ports = list(&slice.value["ports"]) == ports;
-        if same_ports && list(&slice.value["endpoints"]) == slice.endpoints.as_slice() && changed.is_empty() {
+        let same_ports = EndpointSlice(&slice.value).ports().json() == ports;
+        if same_ports
+            && EndpointSlice(&slice.value).endpoints().json() == slice.endpoints.as_slice()
+            && changed.is_empty()
+        {
             return None;
         }
         let mut body = json!({"metadata": {"labels": changed}, "endpoints": slice.endpoints});
@@ -234,30 +234,13 @@ impl Plan<'_> {
     }
 
     fn create(&self, ports: &[Value], endpoints: Vec<Value>, rng: &mut Rng) -> Action {
-        let (namespace, service) = (&self.service.key().namespace, &self.service.key().name);
-        let name = format!("{service}-{}", rng.name_suffix(5));
-        let object = json!({
-            "kind": "EndpointSlice",
-            "apiVersion": ENDPOINT_SLICE.api_version(),
-            "metadata": {
-                "name": name,
-                "generateName": format!("{service}-"),
-                "namespace": &**namespace,
-                "labels": self.labels(),
-                "ownerReferences": [controller_reference(self.service, &SERVICE)],
-            },
-            "addressType": "IPv4",
-            "endpoints": endpoints,
-            "ports": ports,
-        });
-        Action::Create { key: ObjectKey::new(ENDPOINT_SLICES, namespace, &name), object }
+        let slice = json!({"addressType": "IPv4", "endpoints": endpoints, "ports": ports});
+        service::create_slice(self.service, &SERVICE, self.labels(), slice, rng)
     }
 
     fn labels(&self) -> Value {
-        let mut labels = json!(self.service.metadata().labels);
-        labels[SERVICE_NAME] = (*self.service.key().name).into();
-        labels[MANAGED_BY] = MANAGER.into();
-        if is_headless(self.value) {
+        let mut labels = service::slice_labels(self.service, MANAGER);
+        if self.value.is_headless() {
             labels[HEADLESS] = "".into();
         }
         labels
@@ -266,7 +249,7 @@ impl Plan<'_> {
     fn endpoint(&self, entry: &PodEntry) -> Value {
         let pod = &entry.pod;
         let (serving, terminating) = (pod.is_ready(), entry.is_going());
-        let ready = publishes_unready(self.value) || (serving && !terminating);
+        let ready = self.value.spec().publish_not_ready_addresses() || (serving && !terminating);
         let mut endpoint = json!({
             "addresses": [pod.status.pod_ip],
             "conditions": {"ready": ready, "serving": serving, "terminating": terminating},
@@ -290,10 +273,10 @@ impl Plan<'_> {
 
     /// Adds an endpoint's topology hints, if `trafficDistribution` asks for them.
     fn hint(&self, endpoint: &mut Value) {
-        let wanted = text(&self.value["spec"]["trafficDistribution"]);
-        let named = |value: &Value| value.as_str().map(|name| json!([{ "name": name }]));
-        let zones = named(&endpoint["zone"]);
-        let nodes = named(&endpoint["nodeName"]).filter(|_| wanted == "PreferSameNode");
+        let wanted = self.value.spec().traffic_distribution().unwrap_or_default();
+        let named = |name: Option<&str>| name.map(|name| json!([{ "name": name }]));
+        let zones = named(Endpoint(endpoint).zone());
+        let nodes = named(Endpoint(endpoint).node_name()).filter(|_| wanted == "PreferSameNode");
         let is_near = matches!(wanted, "PreferClose" | "PreferSameZone" | "PreferSameNode");
         if let Some(zones) = zones.filter(|_| is_near) {
             endpoint["hints"]["forZones"] = zones;

@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_api::resources::{ENDPOINT_SLICE, ENDPOINT_SLICES, ENDPOINTS, ENDPOINTS_KIND, SERVICES};
+use coracle_api::resources::{ENDPOINT_SLICES, ENDPOINTS, ENDPOINTS_KIND, SERVICES};
+use coracle_api::typed::{EndpointPort, EndpointSlice, Endpoints, Service};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::manager::ACTIONS_MAX;
-use crate::object::{controller_reference, delete, list, patch, read, text, value_of};
+use crate::object::{delete, patch, read, value_of};
+use crate::service::{create_slice, service_name, slice_labels};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How many addresses of one set of ports are mirrored: Kubernetes' default, and a slice's capacity.
 const ENDPOINTS_MAX: usize = 1000;
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Locks of leader elections were kept in Endpoints once.
@@ -53,14 +53,15 @@ impl Controller for EndpointSliceMirroringController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let mut existing = existing(context.view, key);
-        let endpoints = read(context.view, key).filter(|(object, value)| is_mirrored(context.view, object, value));
+        let endpoints =
+            read(context.view, key).filter(|(object, value)| is_mirrored(context.view, object, Endpoints(value)));
         let mut actions = Vec::new();
         if let Some((object, value)) = endpoints {
             let mut new = Vec::new();
             for ((family, ports), endpoints) in groups(&value) {
-                let ports: Value = serde_json::from_str(&ports).unwrap_or_default();
+                let ports: Vec<Value> = serde_json::from_str(&ports).unwrap_or_default();
                 let known = existing.iter().position(|(_, slice)| {
-                    text(&slice["addressType"]) == family && list(&slice["ports"]) == list(&ports)
+                    EndpointSlice(slice).address_type() == family && EndpointSlice(slice).ports().json() == ports
                 });
                 match known.map(|index| existing.remove(index)) {
                     Some((slice, value)) => actions.extend(update(&object, &slice, &value, &ports, &endpoints)),
@@ -69,10 +70,13 @@ impl Controller for EndpointSliceMirroringController {
             }
             // Reuses a surplus slice of the same family, so that an address is never in two slices.
             for (family, ports, endpoints) in new {
-                let spare = existing.iter().position(|(_, slice)| text(&slice["addressType"]) == family);
-                match spare.map(|index| existing.remove(index)) {
-                    Some((slice, value)) => actions.extend(update(&object, &slice, &value, &ports, &endpoints)),
-                    None => actions.push(self.create(&object, family, &ports, &endpoints)),
+                let spare = existing.iter().position(|(_, slice)| EndpointSlice(slice).address_type() == family);
+                if let Some((slice, value)) = spare.map(|index| existing.remove(index)) {
+                    actions.extend(update(&object, &slice, &value, &ports, &endpoints));
+                } else {
+                    let slice = json!({"addressType": family, "endpoints": endpoints, "ports": ports});
+                    let labels = slice_labels(&object, MANAGER);
+                    actions.push(create_slice(&object, &ENDPOINTS_KIND, labels, slice, &mut self.rng));
                 }
             }
         }
@@ -83,56 +87,32 @@ impl Controller for EndpointSliceMirroringController {
     }
 }
 
-impl EndpointSliceMirroringController {
-    fn create(&mut self, endpoints: &Object, family: &str, ports: &Value, addresses: &[Value]) -> Action {
-        let (namespace, service) = (&endpoints.key().namespace, &endpoints.key().name);
-        let name = format!("{service}-{}", self.rng.name_suffix(5));
-        let object = json!({
-            "kind": "EndpointSlice",
-            "apiVersion": ENDPOINT_SLICE.api_version(),
-            "metadata": {
-                "name": name,
-                "generateName": format!("{service}-"),
-                "namespace": &**namespace,
-                "labels": labels(endpoints),
-                "ownerReferences": [controller_reference(endpoints, &ENDPOINTS_KIND)],
-            },
-            "addressType": family,
-            "endpoints": addresses,
-            "ports": ports,
-        });
-        Action::Create { key: ObjectKey::new(ENDPOINT_SLICES, namespace, &name), object }
-    }
-}
-
 fn endpoints_of_service(_: &View, service: &Object) -> Vec<ObjectKey> {
     vec![ObjectKey::new(ENDPOINTS, &service.key().namespace, &service.key().name)]
 }
 
 fn endpoints_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
-    let labels = &slice.metadata().labels;
-    let ours = labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
-    let name = labels.get(SERVICE_NAME).filter(|_| ours);
+    let name = service_name(slice, MANAGER);
     name.map(|name| ObjectKey::new(ENDPOINTS, &slice.key().namespace, name)).into_iter().collect()
 }
 
 /// Whether Endpoints are a user's own, of a Service that selects no pods.
-fn is_mirrored(view: &View, endpoints: &Object, value: &Value) -> bool {
+fn is_mirrored(view: &View, endpoints: &Object, value: Endpoints<'_>) -> bool {
     let metadata = endpoints.metadata();
     let skipped = metadata.labels.get(SKIP).is_some_and(|skip| skip == "true");
-    let lock = value["metadata"]["annotations"].get(LEADER).is_some();
+    let lock = value.metadata().annotations().get(LEADER).is_some();
     let service = read(view, &ObjectKey::new(SERVICES, &endpoints.key().namespace, &endpoints.key().name));
-    let selects = |service: &Value| service["spec"]["selector"].as_object().is_some_and(|map| !map.is_empty());
+    let selects = |service: &Value| !Service(service).spec().selector().is_empty();
     metadata.deletion_timestamp.is_none()
         && !skipped
         && !lock
-        && service.is_some_and(|(service, value)| service.metadata().deletion_timestamp.is_none() && !selects(&value))
+        && service.is_some_and(|(service, value)| !service.is_terminating() && !selects(&value))
 }
 
 fn existing(view: &View, endpoints: &ObjectKey) -> Vec<(Arc<Object>, Arc<Value>)> {
     view.list(&ENDPOINT_SLICES, Some(&endpoints.namespace))
         .filter(|slice| endpoints_of_slice(view, slice).first() == Some(endpoints))
-        .filter(|slice| slice.metadata().deletion_timestamp.is_none())
+        .filter(|slice| !slice.is_terminating())
         .filter_map(|slice| Some((Arc::clone(slice), value_of(view, slice)?)))
         .collect()
 }
@@ -140,16 +120,16 @@ fn existing(view: &View, endpoints: &ObjectKey) -> Vec<(Arc<Object>, Arc<Value>)
 /// The endpoints by the type of their addresses and their ports (as JSON), ready ones first.
 fn groups(endpoints: &Value) -> BTreeMap<(&'static str, String), Vec<Value>> {
     let mut groups: BTreeMap<_, Vec<Value>> = BTreeMap::new();
-    for subset in list(&endpoints["subsets"]) {
-        let ports: Vec<Value> = list(&subset["ports"]).iter().map(port).collect();
+    for subset in Endpoints(endpoints).subsets() {
+        let ports: Vec<Value> = subset.ports().map(port).collect();
         let ports = Value::from(ports).to_string();
-        for (field, ready) in [("addresses", true), ("notReadyAddresses", false)] {
-            for address in list(&subset[field]) {
-                let Ok(ip) = text(&address["ip"]).parse::<IpAddr>() else { continue };
+        for (addresses, ready) in [(subset.addresses(), true), (subset.not_ready_addresses(), false)] {
+            for address in addresses {
+                let Ok(ip) = address.ip().parse::<IpAddr>() else { continue };
                 let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
                 let group = groups.entry((family, ports.clone())).or_default();
                 if group.len() < ENDPOINTS_MAX {
-                    group.push(endpoint(address, ready));
+                    group.push(endpoint(address.json(), ready));
                 }
             }
         }
@@ -157,12 +137,11 @@ fn groups(endpoints: &Value) -> BTreeMap<(&'static str, String), Vec<Value>> {
     groups
 }
 
-fn port(port: &Value) -> Value {
-    let mut own = json!({"name": text(&port["name"]), "port": port["port"], "protocol": "TCP"});
-    for field in ["protocol", "appProtocol"] {
-        if port[field].is_string() {
-            own[field] = port[field].clone();
-        }
+fn port(port: EndpointPort<'_>) -> Value {
+    let protocol = if port.protocol().is_empty() { "TCP" } else { port.protocol() };
+    let mut own = json!({"name": port.name(), "port": port.port(), "protocol": protocol});
+    if let Some(protocol) = port.app_protocol() {
+        own["appProtocol"] = protocol.into();
     }
     own
 }
@@ -177,19 +156,12 @@ fn endpoint(address: &Value, ready: bool) -> Value {
     endpoint
 }
 
-fn labels(endpoints: &Object) -> Value {
-    let mut labels = json!(endpoints.metadata().labels);
-    labels[SERVICE_NAME] = (*endpoints.key().name).into();
-    labels[MANAGED_BY] = MANAGER.into();
-    labels
-}
-
-fn update(endpoints: &Object, slice: &Object, value: &Value, ports: &Value, wanted: &[Value]) -> Option<Action> {
-    let labels = labels(endpoints);
+fn update(endpoints: &Object, slice: &Object, value: &Value, ports: &[Value], wanted: &[Value]) -> Option<Action> {
+    let (labels, value) = (slice_labels(endpoints, MANAGER), EndpointSlice(value));
     let has =
         |(name, label): (&String, &Value)| slice.metadata().labels.get(name).map(String::as_str) == label.as_str();
-    let same_ports = list(&value["ports"]) == list(ports);
-    if same_ports && list(&value["endpoints"]) == wanted && labels.as_object().into_iter().flatten().all(has) {
+    let same_ports = value.ports().json() == ports;
+    if same_ports && value.endpoints().json() == wanted && labels.as_object().into_iter().flatten().all(has) {
         return None;
     }
     Some(patch(slice, None, json!({"metadata": {"labels": labels}, "endpoints": wanted, "ports": ports})))

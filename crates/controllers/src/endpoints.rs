@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINTS, ENDPOINTS_KIND, PODS, SERVICES};
+use coracle_api::typed::{Endpoints, Service};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{delete, list, patch, read, warning};
+use crate::object::{delete, patch, read, warning};
 use crate::pod::PodEntry;
-use crate::service::{self, hostname, is_headless, publishes_unready, services_of_pod, target_reference};
+use crate::service::{self, HEADLESS, hostname, services_of_pod, target_reference};
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
 /// How many addresses an Endpoints object holds: Kubernetes' bound.
@@ -24,7 +25,6 @@ const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LAST_CHANGE: &str = "endpoints.kubernetes.io/last-change-trigger-time";
-const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// The Endpoints controller.
 #[derive(Debug, Default)]
@@ -46,22 +46,22 @@ impl Controller for EndpointsController {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let endpoints = ObjectKey::new(ENDPOINTS, &key.namespace, &key.name);
         let current = read(context.view, &endpoints);
-        let service = read(context.view, key).filter(|(object, _)| object.metadata().deletion_timestamp.is_none());
+        let service = read(context.view, key).filter(|(object, _)| !object.is_terminating());
         let Some((object, value)) = service else {
             // A user's own Endpoints stay, even without a Service.
             let ours = current.filter(|(object, _)| is_ours(object));
             return ours.map(|(object, _)| delete(&object, None)).into_iter().collect::<Vec<_>>().into();
         };
-        let Some(selector) = service::selector(&value) else { return Outcome::default() };
+        let Some(selector) = service::selector(Service(&value)) else { return Outcome::default() };
         let pods = service::pods(context.pods, &key.namespace, &selector);
         let many = pods.len().min(ADDRESSES_MAX).saturating_sub(ADDRESSES_FEW);
         let rest = REST_PER_POD * pods.len() as u32 + REST_PER_ADDRESS * many as u32;
-        let (subsets, truncated) = subsets(&object, &value, &pods);
-        let labels = labels(&object, &value);
+        let (subsets, truncated) = subsets(&object, Service(&value), &pods);
+        let labels = labels(&object, Service(&value));
         let now = context.now.wall.rfc3339();
         let action = match current {
             None => Some(create(endpoints, &labels, &subsets, truncated, &now)),
-            Some((current, value)) => update(&current, &value, &labels, &subsets, truncated, &now),
+            Some((current, value)) => update(&current, Endpoints(&value), &labels, &subsets, truncated, &now),
         };
         Outcome { actions: action.into_iter().collect(), requeue_after: None, rest }
     }
@@ -85,10 +85,10 @@ fn service_of_endpoints(_: &View, endpoints: &Object) -> Vec<ObjectKey> {
     vec![ObjectKey::new(SERVICES, &endpoints.key().namespace, &endpoints.key().name)]
 }
 
-fn labels(service: &Object, value: &Value) -> Value {
+fn labels(service: &Object, value: Service<'_>) -> Value {
     let mut labels = json!(service.metadata().labels);
     labels[MANAGED_BY] = MANAGER.into();
-    if is_headless(value) {
+    if value.is_headless() {
         labels[HEADLESS] = "".into();
     }
     labels
@@ -112,16 +112,16 @@ fn create(key: ObjectKey, labels: &Value, subsets: &[Value], truncated: bool, no
 
 fn update(
     current: &Object,
-    value: &Value,
+    value: Endpoints<'_>,
     labels: &Value,
     subsets: &[Value],
     truncated: bool,
     now: &str,
 ) -> Option<Action> {
-    let capacity = if truncated { Value::from("truncated") } else { Value::Null };
-    let same = list(&value["subsets"]) == subsets
+    let capacity = truncated.then_some("truncated");
+    let same = value.subsets().json() == subsets
         && json!(current.metadata().labels) == *labels
-        && value["metadata"]["annotations"][OVER_CAPACITY] == capacity;
+        && value.metadata().annotations().get(OVER_CAPACITY) == capacity;
     if same {
         return None;
     }
@@ -143,8 +143,8 @@ struct Group {
 }
 
 /// Addresses grouped by the ports they have, ready ones apart; ready ones stay when there are too many.
-fn subsets(service: &Object, value: &Value, pods: &[PodEntry]) -> (Vec<Value>, bool) {
-    let unready_counts = publishes_unready(value);
+fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Value>, bool) {
+    let unready_counts = value.spec().publish_not_ready_addresses();
     let mut pods: Vec<&PodEntry> = pods.iter().filter(|entry| unready_counts || !entry.is_going()).collect();
     let truncated = pods.len() > ADDRESSES_MAX;
     if truncated {

@@ -1,9 +1,10 @@
 //! Creates the claim of each generic ephemeral volume. The pod owns the claim, so the garbage collector deletes it.
 
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, PODS};
+use coracle_api::typed::Pod;
 use coracle_api::{Object, ObjectKey, storage};
 
-use crate::object::{controller_key, controller_reference, from_template, list, warning};
+use crate::object::{controller_key, controller_reference, from_template, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// The controller of generic ephemeral volumes.
@@ -23,19 +24,19 @@ impl Controller for EphemeralVolumeController {
     }
 
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some(pod) = view.object(key).filter(|pod| pod.metadata().deletion_timestamp.is_none()) else {
+        let Some(pod) = view.object(key).filter(|pod| !pod.is_terminating()) else {
             return Outcome::default();
         };
         if storage::claims_of(pod).all(|claim| view.object(&claim).is_some()) {
             return Outcome::default();
         }
         let mut actions = Vec::new();
-        for volume in list(&pod.value(None)["spec"]["volumes"]) {
-            let template = volume["ephemeral"].get("volumeClaimTemplate");
+        for volume in Pod(&pod.value(None)).spec().volumes() {
+            let template = volume.ephemeral().volume_claim_template().present();
             let Some((template, name)) = template.zip(storage::claim_name(&key.name, volume)) else { continue };
             let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &name);
             if view.object(&key).is_none() {
-                let mut object = from_template(template, &PERSISTENT_VOLUME_CLAIM, &name);
+                let mut object = from_template(template.json(), &PERSISTENT_VOLUME_CLAIM, &name);
                 object["metadata"]["ownerReferences"] = [controller_reference(pod, &POD)].into();
                 actions.push(Action::Create { key, object });
             }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use coracle_api::resources::{CERTIFICATE_SIGNING_REQUESTS, EVENTS, JOBS};
+use coracle_api::typed::{CertificateSigningRequest, Condition, Event, Job, ManagedFieldsEntry, seconds};
 use coracle_api::{Fields, GroupResource, ObjectKey};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::object::{list, time};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How long an Event stays after its last write: the default of kube-apiserver's `--event-ttl`.
@@ -28,8 +28,8 @@ impl ExpiryController {
     /// Deletes a finished Job, with its pods, when its `spec.ttlSecondsAfterFinished` has passed.
     pub fn of_jobs() -> Self {
         let expires = |job: &Value| {
-            let ttl = Duration::from_secs(job["spec"]["ttlSecondsAfterFinished"].as_u64()?);
-            Some(time(&crate::job::finished(job)?["lastTransitionTime"])? + ttl)
+            let ttl = seconds(Job(job).spec().ttl_seconds_after_finished()?);
+            Some(Job(job).finished()?.last_transition_time()? + ttl)
         };
         Self {
             name: "ttl-after-finished-controller",
@@ -47,8 +47,9 @@ impl ExpiryController {
             ("managedFields", Fields::Only(&[("time", Fields::All)])),
         ]);
         let expires = |event: &Value| {
-            let writes = list(&event["metadata"]["managedFields"]).iter().map(|entry| &entry["time"]);
-            Some(writes.chain([&event["metadata"]["creationTimestamp"]]).filter_map(time).max()? + EVENT_TTL)
+            let metadata = Event(event).metadata();
+            let writes = metadata.managed_fields().map(ManagedFieldsEntry::time);
+            Some(writes.chain([metadata.creation_timestamp()]).flatten().max()? + EVENT_TTL)
         };
         let fields = Fields::Only(&[("metadata", TIMES)]);
         Self { name: "event-cleaner", resource: EVENTS, propagation: "Background", fields, expires }
@@ -57,13 +58,13 @@ impl ExpiryController {
     /// Deletes an issued, denied or failed CertificateSigningRequest an hour after the decision, and any other after a day.
     pub fn of_signing_requests() -> Self {
         let expires = |request: &Value| {
-            let is_issued = request["status"]["certificate"].is_string();
-            let is_final = |one: &&Value| {
-                one["type"] == "Denied" || one["type"] == "Failed" || (is_issued && one["type"] == "Approved")
+            let is_issued = !CertificateSigningRequest(request).status().certificate().is_empty();
+            let is_final = |one: &Condition<'_>| {
+                matches!(one.r#type(), "Denied" | "Failed") || (is_issued && one.r#type() == "Approved")
             };
-            Some(match list(&request["status"]["conditions"]).iter().find(is_final) {
-                Some(condition) => time(&condition["lastUpdateTime"])? + Duration::from_hours(1),
-                None => time(&request["metadata"]["creationTimestamp"])? + Duration::from_hours(24),
+            Some(match CertificateSigningRequest(request).status().conditions().find(is_final) {
+                Some(condition) => condition.last_update_time()? + Duration::from_hours(1),
+                None => CertificateSigningRequest(request).metadata().creation_timestamp()? + Duration::from_hours(24),
             })
         };
         Self {
@@ -88,7 +89,7 @@ impl Controller for ExpiryController {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some(object) = context.view.object(key) else { return Outcome::default() };
         let value = object.fields(self.fields);
-        let Some(at) = (self.expires)(&value).filter(|_| object.metadata().deletion_timestamp.is_none()) else {
+        let Some(at) = (self.expires)(&value).filter(|_| !object.is_terminating()) else {
             return Outcome::default();
         };
         if at > context.now.wall {

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use coracle_api::{Object, ObjectKey, OwnerReference, Uid};
 use coracle_store::View;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::object::{owner_references, patch, warning};
+use crate::object::{is_held_by, owner_references, patch, set_finalizer, warning};
 use crate::{Action, Context, Controller, Outcome, Watch, aggregated};
 
 /// An object with this finalizer goes after its dependents.
@@ -48,13 +48,13 @@ impl Controller for GarbageCollector {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some(object) = context.view.object(key) else { return Outcome::default() };
-        if waits(object, ORPHAN) {
+        if is_held_by(object, ORPHAN) {
             return orphan_dependents(context, object);
         }
-        if waits(object, FOREGROUND) {
+        if is_held_by(object, FOREGROUND) {
             return delete_dependents(context.view, object).into();
         }
-        if object.metadata().deletion_timestamp.is_some() || object.metadata().owner_references.is_empty() {
+        if object.is_terminating() || object.metadata().owner_references.is_empty() {
             return Outcome::default();
         }
         collect(context.view, object, &self.deleted)
@@ -78,7 +78,7 @@ impl Controller for GarbageCollector {
 fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     let metadata = object.metadata();
     let mut keys = Vec::new();
-    let is_last = |owner: &Object| waits(owner, FOREGROUND) || waits(owner, ORPHAN);
+    let is_last = |owner: &Object| is_held_by(owner, FOREGROUND) || is_held_by(owner, ORPHAN);
     let mut is_in_doubt = is_last(object);
     for reference in &metadata.owner_references {
         let owner = view.by_uid(&reference.uid);
@@ -94,7 +94,7 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
         && (is_last(object) || view.by_uid(uid).is_none())
     {
         // A dependent that already terminates needs nothing more.
-        let open = view.owned_by(uid).filter(|one| one.metadata().deletion_timestamp.is_none() || is_last(one));
+        let open = view.owned_by(uid).filter(|one| !one.is_terminating() || is_last(one));
         keys.extend(open.map(|dependent| dependent.key().clone()));
     }
     keys
@@ -121,7 +121,7 @@ fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owne
     let (found, namespace) = (view.by_uid(&reference.uid), &dependent.key().namespace);
     let is_reachable = |owner: &Object| owner.key().namespace.is_empty() || owner.key().namespace == *namespace;
     if let Some(owner) = found.filter(|owner| is_reachable(owner) && *owner.key().name == reference.name) {
-        return if waits(owner, FOREGROUND) { Owner::Waiting } else { Owner::Solid };
+        return if is_held_by(owner, FOREGROUND) { Owner::Waiting } else { Owner::Solid };
     }
     let (group, version) = reference.api_version.split_once('/').unwrap_or(("", &reference.api_version));
     if aggregated::servers(view).any(|service| service["spec"]["group"] == group) {
@@ -215,7 +215,7 @@ fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Ob
     if aggregated::servers(view).next().is_some() {
         return Outcome { requeue_after: Some(SWEEP_PATIENCE), ..Outcome::default() };
     }
-    vec![without_finalizer(owner, ORPHAN)].into()
+    vec![set_finalizer(owner, ORPHAN, false)].into()
 }
 
 /// `Foreground`: dependents are deleted, and the owner goes when none of those that block it is left.
@@ -229,7 +229,7 @@ fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
         blocks && dependent.metadata().uid.as_ref().is_none_or(|uid| !waiting.contains(uid))
     };
     // Dependents are keys of their own, woken with the owner: here is only the end.
-    if view.owned_by(uid).any(blocks) { Vec::new() } else { vec![without_finalizer(owner, FOREGROUND)] }
+    if view.owned_by(uid).any(blocks) { Vec::new() } else { vec![set_finalizer(owner, FOREGROUND, false)] }
 }
 
 /// The owners that wait for an object's deletion, transitively. An owner that is also the object's dependent forms a cycle. Then neither
@@ -242,7 +242,7 @@ fn waiting_for(view: &View, object: &Object) -> BTreeSet<Uid> {
     };
     let mut next = owners(object);
     while let Some(uid) = next.pop() {
-        let Some(owner) = view.by_uid(&uid).filter(|owner| waits(owner, FOREGROUND)) else { continue };
+        let Some(owner) = view.by_uid(&uid).filter(|owner| is_held_by(owner, FOREGROUND)) else { continue };
         if waiting.insert(uid) {
             next.extend(owners(owner));
         }
@@ -250,21 +250,9 @@ fn waiting_for(view: &View, object: &Object) -> BTreeSet<Uid> {
     waiting
 }
 
-/// Whether an object is being deleted and keeps a finalizer.
-fn waits(object: &Object, finalizer: &str) -> bool {
-    let metadata = object.metadata();
-    metadata.deletion_timestamp.is_some() && metadata.finalizers.iter().any(|own| own == finalizer)
-}
-
 fn without_references(object: &Object, drop: impl Fn(&OwnerReference) -> bool) -> Action {
     let kept = owner_references(object, |reference| !drop(reference), None);
     patch(object, None, json!({"metadata": {"ownerReferences": kept}}))
-}
-
-fn without_finalizer(object: &Object, finalizer: &str) -> Action {
-    let kept: Vec<&String> = object.metadata().finalizers.iter().filter(|own| *own != finalizer).collect();
-    let kept = if kept.is_empty() { Value::Null } else { json!(kept) };
-    patch(object, None, json!({"metadata": {"finalizers": kept}}))
 }
 
 #[cfg(test)]

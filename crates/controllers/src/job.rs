@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{JOB, JOBS, NAMESPACES, PODS};
+use coracle_api::typed::Job;
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Rng, Timestamp};
 use coracle_store::View;
@@ -23,10 +24,10 @@ use serde_json::{Value, json};
 use self::scale::Backoff;
 use self::tally::Tally;
 use self::verdict::Verdict;
-use crate::object::{condition_status, count, list, patch_status, read, set_condition, set_finalizer, value_of};
+use crate::object::{condition, count, notice, patch_status, read, set_condition, set_finalizer, value_of, warning};
 use crate::pod::PodEntry;
-use crate::workload::{Batches, REST_PER_POD, Workload, owners_of};
-use crate::{Action, Context, Controller, EventType, Outcome, Watch};
+use crate::workload::{Batches, Owner, REST_PER_POD, owners_of};
+use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// The finalizer that keeps a pod until the Job's status has counted it.
 const TRACKING: &str = "batch.kubernetes.io/job-tracking";
@@ -75,7 +76,9 @@ impl Controller for JobController {
             let pod = view.object(key).filter(|pod| is_abandoned(view, pod));
             return Vec::from_iter(pod.map(|pod| set_finalizer(pod, TRACKING, false))).into();
         }
-        let Some((object, value)) = read(view, key).filter(|(_, job)| is_ours(job) && finished(job).is_none()) else {
+        let Some((object, value)) =
+            read(view, key).filter(|(_, job)| is_ours(Job(job)) && Job(job).finished().is_none())
+        else {
             self.progress.remove(key);
             return Outcome::default();
         };
@@ -83,23 +86,23 @@ impl Controller for JobController {
         if progress.uid != object.metadata().uid {
             *progress = Progress { uid: object.metadata().uid.clone(), ..Progress::default() };
         }
-        let job = Workload { object: &object, value: &value, gvk: JOB, finalizer: Some(TRACKING) };
+        let job = Owner { object: &object, value: &value, gvk: JOB, finalizer: Some(TRACKING) };
         let mut actions = Vec::new();
         let pods = job.claim(context.pods, &mut actions);
         if !actions.is_empty() {
             return actions.into();
         }
-        let stored = Verdict::stored(&value);
+        let stored = Verdict::stored(Job(&value));
         let tally = Tally::of(&job, &pods, stored.as_ref());
-        let verdict = stored.clone().or_else(|| Verdict::reach(&value, &tally, now.wall));
+        let verdict = stored.clone().or_else(|| Verdict::reach(Job(&value), &tally, now.wall));
         write_status(&job, &tally, verdict.as_ref(), now.wall, &mut actions);
         progress.batches.report(context, &job, &mut actions);
         let (before, mut wake) = (actions.len(), None);
         if stored.is_some() {
             progress.batches.delete(&tally.active, context.refusals, &mut actions);
-        } else if verdict.is_none() && !job.is_going() {
+        } else if verdict.is_none() && !object.is_terminating() {
             let retry = scale::scale(context, &job, &tally, progress, &mut self.rng, &mut actions);
-            wake = retry.into_iter().chain(verdict::deadline(&value)).min();
+            wake = retry.into_iter().chain(verdict::deadline(Job(&value))).min();
         }
         actions.extend(set_tracked(context, tally.counted.iter().copied(), false));
         let rest = if actions.len() > before { Duration::ZERO } else { REST_PER_POD * pods.len() as u32 };
@@ -111,14 +114,8 @@ impl Controller for JobController {
     }
 }
 
-/// The condition `Complete` or `Failed` of a finished Job.
-pub(crate) fn finished(job: &Value) -> Option<&Value> {
-    let mut conditions = list(&job["status"]["conditions"]).iter();
-    conditions.find(|one| one["status"] == "True" && (one["type"] == "Complete" || one["type"] == "Failed"))
-}
-
-fn is_ours(job: &Value) -> bool {
-    job["spec"]["managedBy"].as_str().is_none_or(|name| name == "kubernetes.io/job-controller")
+fn is_ours(job: Job<'_>) -> bool {
+    job.spec().managed_by().is_none_or(|name| name == "kubernetes.io/job-controller")
 }
 
 fn is_tracked(pod: &Object) -> bool {
@@ -133,7 +130,9 @@ fn set_tracked<'a>(context: Context<'_>, pods: impl Iterator<Item = &'a PodEntry
 
 /// Whether a controller, this one or another, still counts the pods of the Job.
 fn is_counting(view: &View, job: &Uid) -> bool {
-    view.by_uid(job).and_then(|job| value_of(view, job)).is_some_and(|job| !is_ours(&job) || finished(&job).is_none())
+    view.by_uid(job)
+        .and_then(|job| value_of(view, job))
+        .is_some_and(|job| !is_ours(Job(&job)) || Job(&job).finished().is_none())
 }
 
 fn is_abandoned(view: &View, pod: &Object) -> bool {
@@ -147,14 +146,14 @@ fn is_abandoned(view: &View, pod: &Object) -> bool {
 
 /// A namespace deletes its Jobs after its pods and admits no new pod, so a pod that waited for its replacement would stay forever.
 fn goes_with_namespace(view: &View, pod: &Object) -> bool {
-    pod.metadata().deletion_timestamp.is_some()
+    pod.is_terminating()
         && view
             .object(&ObjectKey::new(NAMESPACES, "", &pod.key().namespace))
-            .is_some_and(|namespace| namespace.metadata().deletion_timestamp.is_some())
+            .is_some_and(|namespace| namespace.is_terminating())
 }
 
 fn keys_of_namespace(view: &View, namespace: &Object) -> Vec<ObjectKey> {
-    if namespace.metadata().deletion_timestamp.is_none() {
+    if !namespace.is_terminating() {
         return Vec::new();
     }
     let pods = view.list(&PODS, Some(&namespace.key().name));
@@ -177,27 +176,27 @@ fn keys_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
 }
 
 fn write_status(
-    job: &Workload<'_>,
+    job: &Owner<'_>,
     tally: &Tally<'_>,
     verdict: Option<&Verdict>,
     now: Timestamp,
     actions: &mut Vec<Action>,
 ) {
-    let (spec, old) = (&job.value["spec"], &job.value["status"]);
-    let mut status = tally.status(job.value);
+    let (spec, old) = (Job(job.value).spec(), Job(job.value).status());
+    let mut status = tally.status(Job(job.value));
     status["active"] = count(tally.active.len() as i64);
     status["ready"] = tally.active.iter().filter(|entry| entry.pod.is_ready()).count().into();
     status["terminating"] = tally.terminating.len().into();
-    let mut conditions = list(&old["conditions"]).to_vec();
-    let was_suspended = condition_status(&conditions, "Suspended") == "True";
-    let suspended = spec["suspend"] == true && verdict.is_none();
+    let mut conditions = old.conditions().json().to_vec();
+    let was_suspended = condition(&conditions, "Suspended").status() == "True";
+    let suspended = spec.suspend() == Some(true) && verdict.is_none();
     if suspended {
         status["startTime"] = Value::Null;
-    } else if old["startTime"].is_null() {
+    } else if old.start_time().is_none() {
         status["startTime"] = now.rfc3339().into();
     }
     let mut set = |name: &str, value: &str, reason: &str, message: &str| {
-        if condition_status(&conditions, name) != value {
+        if condition(&conditions, name).status() != value {
             set_condition(&mut conditions, name, value, reason, message, now);
             for condition in conditions.iter_mut().filter(|condition| condition["type"] == name) {
                 condition["lastProbeTime"] = now.rfc3339().into();
@@ -210,18 +209,18 @@ fn write_status(
         if tally.is_settled && *succeeded {
             set("Complete", "True", reason, message);
             // The clock of a new leader may be behind, and the API server refuses an end before the start.
-            let start = crate::object::time(&old["startTime"]).unwrap_or(now);
+            let start = old.start_time().unwrap_or(now);
             status["completionTime"] = now.max(start).rfc3339().into();
-            event = Some(job.event(EventType::Normal, "Completed", "Job completed".into()));
+            event = Some(notice(job.object, "Completed", "Job completed"));
         } else if tally.is_settled {
             set("Failed", "True", reason, message);
-            event = Some(job.event(EventType::Warning, verdict::event_reason(reason), message.clone()));
+            event = Some(warning(job.object, verdict::event_reason(reason), message.clone()));
         }
     } else if suspended != was_suspended {
         let (value, reason, message) =
             if suspended { ("True", "Suspended", "Job suspended") } else { ("False", "Resumed", "Job resumed") };
         set("Suspended", value, &format!("Job{reason}"), message);
-        event = Some(job.event(EventType::Normal, reason, message.into()));
+        event = Some(notice(job.object, reason, message));
     }
     if !conditions.is_empty() {
         status["conditions"] = json!(conditions);

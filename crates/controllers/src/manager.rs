@@ -16,10 +16,9 @@ use coracle_base::{Backoff, Instant, Now, caught};
 use coracle_store::{Change, Sweep, View};
 
 use crate::controller::OnUpdate;
+use crate::object::warning;
 use crate::queue::{Queue, Slot};
-use crate::{
-    Action, ActionResult, Context, Controller, EventRecord, EventType, Failure, PodIndex, Refusals, Verb, Watch,
-};
+use crate::{Action, ActionResult, Context, Controller, Failure, PodIndex, Refusals, Verb, Watch};
 
 /// How many actions of one key are taken at a time: a step that turns them into requests stays under a millisecond.
 pub(crate) const ACTIONS_MAX: usize = 100;
@@ -320,10 +319,9 @@ impl Manager {
             "{name} has a fault that this object brings out, and sets the object aside; it will try again. \
              The log of the cluster's leader says more"
         );
-        let uid = object.metadata().uid.as_ref();
-        let event = EventRecord::new(key, uid, EventType::Warning, "ControllerPanicked", message);
+
         let id = self.new_id();
-        self.faults.push(Work { id, controller: name, actions: vec![Action::Event(event)] });
+        self.faults.push(Work { id, controller: name, actions: vec![warning(object, "ControllerPanicked", message)] });
     }
 
     /// Tells of a refusal by an Event on the reconciled object, or else in the log.

@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use coracle_api::aggregation::CONTENT_REMAINING;
 use coracle_api::resources::{API_SERVICES, KEY_VALUES, NAMESPACE, NAMESPACES, PODS};
+use coracle_api::typed::Namespace;
 use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{condition_status, delete, list, patch_status, read, set_condition};
+use crate::object::{conditions_of, delete, patch_status, read, set_condition};
 use crate::workload::REST_PER_POD;
 use crate::{Action, Context, Controller, Outcome, Refusals, Watch, aggregated};
 
@@ -35,16 +36,16 @@ impl Controller for NamespaceController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
-        if object.metadata().deletion_timestamp.is_none() || !holds(&value) {
+        if !object.is_terminating() || !holds(&value) {
             return Outcome::default();
         }
-        if value["status"]["phase"] != "Terminating" {
+        if Namespace(&value).status().phase() != "Terminating" {
             let phase = json!({"phase": "Terminating"});
             return patch_status(&object, &value, phase).into_iter().collect::<Vec<_>>().into();
         }
         let content = Content::of(context.view, &key.name, context.refusals);
         if content.is_empty() {
-            let is_swept = condition_status(list(&value["status"]["conditions"]), CONTENT_REMAINING) == "False"
+            let is_swept = Namespace(&value).status().conditions().of_type(CONTENT_REMAINING).status() == "False"
                 || aggregated::servers(context.view).next().is_none();
             return Vec::from_iter(is_swept.then(|| finalize(&object))).into();
         }
@@ -53,7 +54,7 @@ impl Controller for NamespaceController {
         if content.untried > 0 {
             return deletions.collect::<Vec<_>>().into();
         }
-        let mut conditions = list(&value["status"]["conditions"]).to_vec();
+        let mut conditions = conditions_of(&value);
         for (r#type, status, reason, message) in content.conditions() {
             set_condition(&mut conditions, r#type, status, reason, &message, context.now.wall);
         }
@@ -71,18 +72,18 @@ fn terminating_namespace_of(view: &View, object: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let key = ObjectKey::new(NAMESPACES, "", namespace);
-    let terminates = view.object(&key).is_some_and(|namespace| namespace.metadata().deletion_timestamp.is_some());
+    let terminates = view.object(&key).is_some_and(|namespace| namespace.is_terminating());
     if terminates { vec![key] } else { Vec::new() }
 }
 
 fn all_terminating(view: &View, _: &Object) -> Vec<ObjectKey> {
     let all = view.list(&NAMESPACES, None);
-    all.filter(|one| one.metadata().deletion_timestamp.is_some()).map(|one| one.key().clone()).collect()
+    all.filter(|one| one.is_terminating()).map(|one| one.key().clone()).collect()
 }
 
 /// Whether the namespace still waits for this controller.
 fn holds(namespace: &Value) -> bool {
-    list(&namespace["spec"]["finalizers"]).iter().any(|finalizer| finalizer == KUBERNETES)
+    Namespace(namespace).spec().finalizers().any(|finalizer| finalizer == KUBERNETES)
 }
 
 fn finalize(namespace: &Object) -> Action {
@@ -136,7 +137,7 @@ impl Content {
 
     fn add<'a>(&mut self, objects: impl Iterator<Item = &'a Arc<Object>>, refusals: &Refusals) {
         for object in objects {
-            if object.metadata().deletion_timestamp.is_none() {
+            if !object.is_terminating() {
                 self.standing.push(Arc::clone(object));
                 match refusals.message(object.key()) {
                     Some(why) => _ = self.errors.entry(object.key().resource.clone()).or_insert_with(|| why.to_owned()),

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use coracle_api::resources::NODES;
+use coracle_api::taint::Taint;
+use coracle_api::typed::{FromJson, List, READY};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::object::{condition_status, list};
 
 /// The state of a node as far as it affects its pods.
 #[derive(Debug, Deserialize)]
@@ -38,8 +38,8 @@ impl From<Parts> for NodeHealth {
     fn from(node: Parts) -> Self {
         let (spec, status) = (node.spec.unwrap_or_default(), node.status.unwrap_or_default());
         Self {
-            ready: condition_status(list(&status.conditions), "Ready").to_owned(),
-            evicts: list(&spec.taints).iter().any(|taint| taint["effect"] == "NoExecute"),
+            ready: List::from_json(&status.conditions).of_type(READY).status().to_owned(),
+            evicts: List::from_json(&spec.taints).any(|taint: Taint| taint.effect == "NoExecute"),
         }
     }
 }

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::settings::{ClusterSettings, SETTINGS, SettingsObject};
+use coracle_api::taint::{NOT_READY, Taint, UNREACHABLE, UNSCHEDULABLE};
+use coracle_api::typed::{Condition, FromJson, Node, READY};
 use coracle_api::{Fields, Object, ObjectKey, Revision, Uid};
 use coracle_base::{Instant, Now};
 use coracle_store::{Change, View};
@@ -17,8 +19,8 @@ use serde_json::{Value, json};
 
 use crate::cursor::Cursor;
 use crate::node::{NodeHealth, node_key};
-use crate::object::{condition, condition_status, list, patch, patch_status, text, value_of};
-use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch};
+use crate::object::{conditions_of, notice, patch, patch_status, value_of, warning};
+use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How long a new node may take to report for the first time.
 const STARTUP_GRACE: Duration = Duration::from_mins(1);
@@ -33,9 +35,6 @@ const SMALL_CLUSTER: usize = 50;
 /// How many pods are marked at once, with an event each: this fits the manager's bound.
 const PODS_MAX: usize = 40;
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Conditions that keep pods away, the status in which they do, and the taint that says so.
 const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
@@ -104,20 +103,21 @@ impl Controller for NodeLifecycleController {
         }
         // The values of thousands of nodes would displace all others in the view's cache.
         let value = object.fields(FIELDS);
+        let node = Node(&value);
         let mut actions = Vec::new();
         if self.registered.insert(name.to_owned(), object.metadata().uid.clone()) != Some(object.metadata().uid.clone())
         {
             let message = format!("Node {name} event: Registered Node {name} in Controller");
-            actions.push(node_event(object, EventType::Normal, "RegisteredNode", message));
+            actions.push(notice(object, "RegisteredNode", message));
         }
-        let ready = condition_status(list(&value["status"]["conditions"]), "Ready");
+        let ready = node.ready().status();
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
         let heard = self.heard.entry(name.to_owned()).or_insert(context.now.mono);
         if before.is_some_and(|before| before != ready) && ready != "Unknown" {
             // Only the node itself says whether it is ready: that is a sign of life, though its next heartbeat is still to come.
             *heard = context.now.mono;
         }
-        let never_reported = condition(list(&value["status"]["conditions"]), "Ready").is_none();
+        let never_reported = !node.ready().exists();
         let grace = if never_reported { STARTUP_GRACE } else { settings(context.view).node_grace() };
         let is_late = self.due.remove(name).is_some_and(|due| context.now.mono > due + LATE);
         let deadline = *heard + grace;
@@ -132,13 +132,13 @@ impl Controller for NodeLifecycleController {
             && let Some(action) = mark_unknown(context, object, &value, never_reported)
         {
             let message = format!("Node {name} status is now: NodeNotReady");
-            actions.extend(action.then(node_event(object, EventType::Normal, "NodeNotReady", message)));
+            actions.extend(action.then(notice(object, "NodeNotReady", message)));
             // Taints follow the condition, at the next look.
             return actions.into();
         }
-        let (evict, wait) = self.may_evict(context, &value);
+        let (evict, wait) = self.may_evict(context, node);
         let mut changes = json!({});
-        if let Some(taints) = taints(context, &value, evict) {
+        if let Some(taints) = taints(context, node, evict) {
             changes["spec"]["taints"] = taints;
         }
         if let Some(labels) = old_labels(object) {
@@ -183,10 +183,6 @@ fn silent_node_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     if silent { Vec::from_iter(node_key(pod)) } else { Vec::new() }
 }
 
-fn node_event(node: &Object, event_type: EventType, reason: &'static str, message: String) -> Action {
-    Action::Event(EventRecord::new(node.key(), node.metadata().uid.as_ref(), event_type, reason, message))
-}
-
 /// The conditions of a silent node; `None` when they are unknown already.
 fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_reported: bool) -> Option<Action> {
     let now = context.now.wall.rfc3339();
@@ -195,8 +191,8 @@ fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_report
     } else {
         ("NodeStatusUnknown", "Kubelet stopped posting node status.")
     };
-    let mut conditions = list(&value["status"]["conditions"]).to_vec();
-    for r#type in ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"] {
+    let mut conditions = conditions_of(value);
+    for r#type in [READY, "MemoryPressure", "DiskPressure", "PIDPressure"] {
         let unknown = json!({
             "type": r#type, "status": "Unknown", "reason": reason, "message": message,
             "lastHeartbeatTime": now, "lastTransitionTime": now,
@@ -245,7 +241,7 @@ impl NodeLifecycleController {
     }
 
     /// Whether pods may be driven off this node now, and when to ask again.
-    fn may_evict(&mut self, context: Context<'_>, node: &Value) -> (bool, Option<Duration>) {
+    fn may_evict(&mut self, context: Context<'_>, node: Node<'_>) -> (bool, Option<Duration>) {
         let Some(key) = silence_taint(node) else { return (false, None) };
         if has_taint(node, key, "NoExecute") {
             return (true, None);
@@ -266,16 +262,16 @@ impl NodeLifecycleController {
 }
 
 /// The taint of a node that is not ready, or silent.
-fn silence_taint(node: &Value) -> Option<&'static str> {
-    match condition_status(list(&node["status"]["conditions"]), "Ready") {
+fn silence_taint(node: Node<'_>) -> Option<&'static str> {
+    match node.ready().status() {
         "False" => Some(NOT_READY),
         "Unknown" => Some(UNREACHABLE),
         _ => None,
     }
 }
 
-fn has_taint(node: &Value, key: &str, effect: &str) -> bool {
-    list(&node["spec"]["taints"]).iter().any(|taint| taint["key"] == key && taint["effect"] == effect)
+fn has_taint(node: Node<'_>, key: &str, effect: &str) -> bool {
+    node.spec().taints().any(|taint| taint.key == key && taint.effect == effect)
 }
 
 /// The labels of old names that a node lacks, or that say something else than the new ones.
@@ -289,10 +285,9 @@ fn old_labels(node: &Object) -> Option<Value> {
 }
 
 /// The taints of a node with those that its conditions stand for; all others stay. `None` when it has just these.
-fn taints(context: Context<'_>, node: &Value, evict: bool) -> Option<Value> {
-    let conditions = list(&node["status"]["conditions"]);
+fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
     // Until it reports it keeps the taint that it registered with.
-    condition(conditions, "Ready")?;
+    node.ready().present()?;
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     if let Some(key) = silence_taint(node) {
         wanted.push((key, "NoSchedule"));
@@ -300,27 +295,18 @@ fn taints(context: Context<'_>, node: &Value, evict: bool) -> Option<Value> {
             wanted.push((key, "NoExecute"));
         }
     }
-    wanted.extend(
-        PRESSURES
-            .iter()
-            .filter(|(c, _)| condition_status(conditions, c) == "True")
-            .map(|(_, key)| (*key, "NoSchedule")),
-    );
-    if node["spec"]["unschedulable"] == true {
+    let pressures = PRESSURES.iter().filter(|(pressure, _)| node.status().conditions().of_type(pressure).is_true());
+    wanted.extend(pressures.map(|(_, key)| (*key, "NoSchedule")));
+    if node.spec().unschedulable() {
         wanted.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    let ours = |taint: &Value| {
-        let key = text(&taint["key"]);
-        let known =
-            [NOT_READY, UNREACHABLE, UNSCHEDULABLE].contains(&key) || PRESSURES.iter().any(|(_, own)| *own == key);
-        known
-            && (taint["effect"] == "NoSchedule"
-                || (taint["effect"] == "NoExecute" && [NOT_READY, UNREACHABLE].contains(&key)))
+    let ours = |key: &str, effect: &str| match key {
+        NOT_READY | UNREACHABLE => matches!(effect, "NoSchedule" | "NoExecute"),
+        _ => effect == "NoSchedule" && (key == UNSCHEDULABLE || PRESSURES.iter().any(|(_, own)| *own == key)),
     };
-    let before = list(&node["spec"]["taints"]);
-    let is_wanted =
-        |taint: &Value| wanted.iter().any(|(key, effect)| taint["key"] == *key && taint["effect"] == *effect);
-    let mut after: Vec<Value> = before.iter().filter(|taint| !ours(taint) || is_wanted(taint)).cloned().collect();
+    let stays = |Taint { key, effect, .. }| !ours(&key, &effect) || wanted.contains(&(&key, &effect));
+    let before = node.spec().taints().json();
+    let mut after: Vec<Value> = before.iter().filter(|taint| stays(Taint::from_json(taint))).cloned().collect();
     for (key, effect) in wanted {
         if !has_taint(node, key, effect) {
             after.push(json!({"key": key, "effect": effect, "timeAdded": context.now.wall.rfc3339()}));
@@ -338,15 +324,14 @@ fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
     let mut actions = Vec::new();
     for object in context.refusals.pick(pods.filter(|object| is_ready(context, object)), PODS_MAX, |pod| pod.key()) {
         let Some(value) = value_of(context.view, object) else { continue };
-        let mut conditions = list(&value["status"]["conditions"]).to_vec();
-        for ready in conditions.iter_mut().filter(|condition| condition["type"] == "Ready") {
+        let mut conditions = conditions_of(&value);
+        for ready in conditions.iter_mut().filter(|condition| Condition(condition).r#type() == READY) {
             ready["status"] = "False".into();
             ready["lastTransitionTime"] = context.now.wall.rfc3339().into();
         }
-        let uid = object.metadata().uid.as_ref();
+
         actions.extend(patch_status(object, &value, json!({ "conditions": conditions })));
-        let event = EventRecord::new(object.key(), uid, EventType::Warning, "NodeNotReady", "Node is not ready");
-        actions.push(Action::Event(event).after([object.key().clone()]));
+        actions.push(warning(object, "NodeNotReady", "Node is not ready").after([object.key().clone()]));
     }
     actions
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_api::typed::{AnyObject, Condition, List, Workload};
 use coracle_api::{GroupResource, Gvk, LabelSelector, Object, ObjectKey, OwnerReference, Uid};
 use coracle_base::Timestamp;
 use coracle_store::View;
@@ -68,6 +69,11 @@ pub(crate) fn finalizers(list: &[String], name: &str, present: bool) -> Value {
     if all.is_empty() { Value::Null } else { all.into() }
 }
 
+/// Whether an object is being deleted and this finalizer still holds it.
+pub(crate) fn is_held_by(object: &Object, finalizer: &str) -> bool {
+    object.is_terminating() && object.metadata().finalizers.iter().any(|name| name == finalizer)
+}
+
 /// A patch that adds or removes one finalizer.
 pub(crate) fn set_finalizer(object: &Object, name: &str, present: bool) -> Action {
     patch(object, None, json!({"metadata": {"finalizers": finalizers(&object.metadata().finalizers, name, present)}}))
@@ -105,7 +111,7 @@ pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) 
 
 /// `spec.selector`; one that cannot be read matches nothing.
 pub(crate) fn selector_of(value: &Value) -> LabelSelector {
-    LabelSelector::of_workload(&value["spec"]["selector"]).unwrap_or_else(|_| LabelSelector::nothing())
+    LabelSelector::of_workload(Workload(value).spec().selector()).unwrap_or_else(|_| LabelSelector::nothing())
 }
 
 /// A merge patch that holds only if the object is as it was read.
@@ -155,34 +161,19 @@ pub(crate) fn warning(object: &Object, reason: &'static str, message: impl Into<
     Action::Event(EventRecord::new(object.key(), object.metadata().uid.as_ref(), EventType::Warning, reason, message))
 }
 
-/// A whole number of an object, or what it is without one.
-pub(crate) fn number(value: &Value, default: i64) -> i64 {
-    value.as_i64().unwrap_or(default)
+/// A copy of an object's `status.conditions`, to change it.
+pub(crate) fn conditions_of(object: &Value) -> Vec<Value> {
+    AnyObject(object).conditions().json().to_vec()
 }
 
-/// A text of an object, empty without one.
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+/// The condition of a type. Without one, all fields of the result are absent.
+pub(crate) fn condition<'a>(conditions: &'a [Value], r#type: &str) -> Condition<'a> {
+    List::of(conditions).of_type(r#type)
 }
 
-/// A list of an object, empty without one.
-pub(crate) fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// A time of an object.
-pub(crate) fn time(value: &Value) -> Option<Timestamp> {
-    Timestamp::parse(value.as_str()?).ok()
-}
-
-/// The condition of a type.
-pub(crate) fn condition<'a>(conditions: &'a [Value], r#type: &str) -> Option<&'a Value> {
-    conditions.iter().find(|condition| condition["type"] == r#type)
-}
-
-/// The status of a condition, empty without it.
-pub(crate) fn condition_status<'a>(conditions: &'a [Value], r#type: &str) -> &'a str {
-    condition(conditions, r#type).map_or("", |condition| text(&condition["status"]))
+/// Removes the condition of a type.
+pub(crate) fn remove_condition(conditions: &mut Vec<Value>, r#type: &str) {
+    conditions.retain(|condition| Condition(condition).r#type() != r#type);
 }
 
 /// Sets a condition; its `lastTransitionTime` stays when its status does, and nothing changes when all but the times is equal.

@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::storage::{self, attribute};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
-use serde_json::Value;
 
-use crate::object::{condition_status, list, read, warning};
+use crate::object::{read, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -58,8 +58,11 @@ impl Controller for PersistentVolumeController {
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let before = self.reported.remove(key);
         let Some((object, value)) = read(view, key) else { return Outcome::default() };
-        let reconcile = if key.resource == PERSISTENT_VOLUMES { volume::reconcile } else { claim::reconcile };
-        let actions = reconcile(view, &object, &value);
+        let actions = if key.resource == PERSISTENT_VOLUMES {
+            volume::reconcile(view, &object, PersistentVolume(&value))
+        } else {
+            claim::reconcile(view, &object, PersistentVolumeClaim(&value))
+        };
         if !actions.is_empty() && actions.iter().all(|action| action.verb() == Verb::Event) {
             self.reported.insert(key.clone(), actions.clone());
         }
@@ -88,15 +91,6 @@ fn claims_naming(view: &View, volume: &str) -> Vec<ObjectKey> {
     keys(view.indexed(&PERSISTENT_VOLUME_CLAIMS, attribute::VOLUME, volume)).collect()
 }
 
-/// Whether an object is deleted and this finalizer still holds it.
-fn is_held_by(object: &Object, finalizer: &str) -> bool {
-    object.metadata().deletion_timestamp.is_some() && object.metadata().finalizers.iter().any(|name| name == finalizer)
-}
-
 fn uses(pod: &Object, claim: &ObjectKey) -> bool {
     storage::claims_of(pod).any(|key| key == *claim)
-}
-
-fn is_ready(node: &Value) -> bool {
-    condition_status(list(&node["status"]["conditions"]), "Ready") == "True"
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use coracle_api::pod::is_terminal;
 use coracle_api::quota::Usage;
 use coracle_api::resources::PODS;
+use coracle_api::typed::READY;
 use coracle_api::{DecodeError, Object, Uid};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Deserializer};
@@ -61,30 +63,6 @@ pub(crate) struct ContainerPort {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct Toleration {
-    pub(crate) key: String,
-    pub(crate) operator: String,
-    pub(crate) value: String,
-    pub(crate) effect: String,
-    #[serde(rename = "tolerationSeconds")]
-    pub(crate) seconds: Option<i64>,
-}
-
-impl Toleration {
-    /// Whether it tolerates a taint with this key, value and effect.
-    pub(crate) fn tolerates(&self, key: &str, value: &str, effect: &str) -> bool {
-        (self.effect.is_empty() || self.effect == effect)
-            && (self.key.is_empty() || self.key == key)
-            && match self.operator.as_str() {
-                "Exists" => true,
-                "" | "Equal" => !self.key.is_empty() && self.value == value,
-                _ => false,
-            }
-    }
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodStatus {
     pub(crate) phase: String,
     #[serde(rename = "podIP")]
@@ -118,7 +96,7 @@ fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializ
 /// Reads only the condition `Ready`. The others would take most of a cached pod's memory.
 fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Condition>, D::Error> {
     let conditions: Vec<Condition> = nullable(deserializer)?;
-    Ok(conditions.into_iter().find(|condition| condition.r#type == "Ready"))
+    Ok(conditions.into_iter().find(|condition| condition.r#type == READY))
 }
 
 impl Pod {
@@ -132,12 +110,8 @@ impl Pod {
         let outline = object.outline();
         let text = |name: &str| std::str::from_utf8(outline.text(name)?).ok();
         let (spec, status) = (text("spec")?, text("status")?);
-        // No field of the metadata sorts before the annotations.
-        let annotations: BTreeMap<String, String> = match object.body().strip_prefix(br#"{"metadata":{"annotations":"#)
-        {
-            Some(rest) => nullable(&mut serde_json::Deserializer::from_slice(rest)).ok()?,
-            None => BTreeMap::new(),
-        };
+        let metadata = outline.child("metadata");
+        let annotations = metadata.text("annotations").map_or(Ok(BTreeMap::new()), serde_json::from_slice).ok()?;
         Some(Self {
             metadata: PodMetadata { annotations },
             spec: serde_json::from_str(spec).ok()?,
@@ -148,7 +122,7 @@ impl Pod {
 
     /// Whether it has ended for good.
     pub(crate) fn is_terminal(&self) -> bool {
-        matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+        is_terminal(&self.status.phase)
     }
 
     /// Whether the condition `Ready` is true.
@@ -207,7 +181,7 @@ impl PodEntry {
 
     /// Whether it is being deleted.
     pub(crate) fn is_going(&self) -> bool {
-        self.object.metadata().deletion_timestamp.is_some()
+        self.object.is_terminating()
     }
 
     pub(crate) fn uid(&self) -> Option<&Uid> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_api::pod::is_terminal;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Timestamp};
@@ -10,7 +11,7 @@ use coracle_store::View;
 use serde_json::json;
 
 use crate::node::node_key;
-use crate::object::{list, patch, patch_status, set_condition, value_of};
+use crate::object::{conditions_of, patch, patch_status, set_condition, value_of};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
@@ -123,8 +124,8 @@ impl Controller for PodGarbageCollector {
 
 /// A pod that has ended, lost its node, or terminates without one.
 fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
-    let is_going = pod.metadata().deletion_timestamp.is_some();
-    let is_leftover = matches!(pod.attribute("status.phase"), "Succeeded" | "Failed")
+    let is_going = pod.is_terminating();
+    let is_leftover = is_terminal(pod.attribute("status.phase"))
         || node_key(pod).map_or(is_going, |node| view.object(&node).is_none());
     if is_leftover { vec![pod.key().clone()] } else { Vec::new() }
 }
@@ -149,7 +150,7 @@ fn fail_and_force(context: Context<'_>, entry: &PodEntry) -> Vec<Action> {
     if !entry.pod.is_terminal()
         && let Some(value) = value_of(context.view, &entry.object)
     {
-        let mut conditions = list(&value["status"]["conditions"]).to_vec();
+        let mut conditions = conditions_of(&value);
         let message = "PodGC: node no longer exists";
         set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByPodGC", message, context.now.wall);
         actions.extend(patch_status(&entry.object, &value, json!({"phase": "Failed", "conditions": conditions})));

@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS};
+use coracle_api::typed::Workload;
 use coracle_api::{Gvk, ObjectKey};
 use coracle_base::{Instant, Rng};
 
 use self::status::Counts;
 use self::surplus::Ranking;
 use crate::manager::ACTIONS_MAX;
-use crate::object::{number, read};
+use crate::object::{read, warning};
 use crate::pod::PodEntry;
-use crate::workload::{Batches, Hold, REST_PER_POD, Workload, owners_of};
-use crate::{Action, Context, Controller, EventType, Outcome, Watch};
+use crate::workload::{Batches, Hold, Owner, REST_PER_POD, owners_of};
+use crate::{Action, Context, Controller, Outcome, Watch};
 
 mod status;
 mod surplus;
@@ -79,7 +80,7 @@ impl Controller for ReplicaSetController {
             return Outcome::default();
         };
         let progress = self.progress.entry(key.clone()).or_default();
-        let set = Workload { object: &object, value: &value, gvk: self.gvk.clone(), finalizer: None };
+        let set = Owner { object: &object, value: &value, gvk: self.gvk.clone(), finalizer: None };
         let mut actions = set.claims(context.pods);
         if !actions.is_empty() {
             return actions.into();
@@ -91,13 +92,13 @@ impl Controller for ReplicaSetController {
         if let Some((wait, Some(pod))) = &held {
             let message =
                 format!("Back-off {}s creating pods: pod {pod} failed as soon as it was created", wait.as_secs());
-            actions.push(set.event(EventType::Warning, "BackOff", message));
+            actions.push(warning(set.object, "BackOff", message));
             progress.batches.start_over();
         }
         let held = held.map(|(wait, _)| wait);
         let counts = Counts::of(context, &object, &value);
         let before_scaling = actions.len();
-        let scaled = object.metadata().deletion_timestamp.is_none()
+        let scaled = !object.is_terminating()
             && scale(&set, context, &counts, held.is_some(), progress, &mut self.rng, &mut actions);
         let status = status::of(context, &object, &value, &counts);
         let requeue_after = [counts.next, held].into_iter().flatten().min();
@@ -119,7 +120,7 @@ impl Controller for ReplicaSetController {
 
 /// Creates the missing pods (unless `is_held`) or deletes the surplus. Returns whether it did either.
 fn scale(
-    set: &Workload<'_>,
+    set: &Owner<'_>,
     context: Context<'_>,
     counts: &Counts,
     is_held: bool,
@@ -127,7 +128,7 @@ fn scale(
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> bool {
-    let wanted = usize::try_from(number(&set.value["spec"]["replicas"], 1)).unwrap_or(0);
+    let wanted = usize::try_from(Workload(set.value).spec().replicas().unwrap_or(1)).unwrap_or(0);
     if counts.active == wanted {
         batches.start_over();
         return false;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_api::quota::{Amounts, Quota, Usage};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES};
+use coracle_api::typed::ResourceQuota;
 use coracle_api::{Object, ObjectKey, Quantity};
 use coracle_store::View;
 use serde_json::{Map, Value, json};
@@ -35,7 +36,7 @@ impl Controller for ResourceQuotaController {
         let Some(((object, value), quota)) = read(view, key).zip(view.typed::<Quota>(key)) else {
             return Outcome::default();
         };
-        let (hard, namespace) = (&value["spec"]["hard"], Some(&*key.namespace));
+        let (hard, namespace) = (ResourceQuota(&value).spec().hard().json(), Some(&*key.namespace));
         let (mut used, mut outcome) = (Map::new(), Outcome::default());
         for (resource, names) in &quota.names {
             let (count, mut sums) = (view.count(resource, namespace), Amounts::new());
@@ -64,8 +65,9 @@ impl Controller for ResourceQuotaController {
                     .map(|name| (name.clone(), sums.remove(name).unwrap_or_default().written_like(&hard[name]).into())),
             );
         }
-        let hard = difference(&value["status"]["hard"], hard.as_object().cloned().unwrap_or_default());
-        let used = difference(&value["status"]["used"], used);
+        let hard =
+            difference(ResourceQuota(&value).status().hard().json(), hard.as_object().cloned().unwrap_or_default());
+        let used = difference(ResourceQuota(&value).status().used().json(), used);
         if !hard.is_empty() || !used.is_empty() {
             outcome.actions.push(patch(&object, Some("status"), json!({"status": {"hard": hard, "used": used}})));
         }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use coracle_api::json::{items, text};
 use coracle_api::{LabelSelector, Object, ObjectKey, Status};
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::object::{list, number, read, selector_of, text, value_of};
+use crate::object::{read, selector_of, value_of};
 
 /// An object's size, from 0 to `i32::MAX`, and its pods.
 #[derive(Debug)]
@@ -31,12 +32,14 @@ impl Scale {
         }
         let (object, value) = read(view, &key).ok_or_else(|| Status::not_found(&key.resource, name).message)?;
         let definition = registry.definition(&key.resource).and_then(|definition| value_of(view, &definition.object));
-        let stored =
-            definition.iter().flat_map(|one| list(&one["spec"]["versions"])).find(|version| version["storage"] == true);
+        let stored = definition
+            .iter()
+            .flat_map(|one| items(&one["spec"], "versions"))
+            .find(|version| version["storage"] == true);
         let (desired, observed, selector) = match stored.map(|version| &version["subresources"]["scale"]) {
             Some(paths) => {
-                let at = |path: &str| text(&paths[path]).split('.').skip(1).fold(&*value, |value, field| &value[field]);
-                let selector = LabelSelector::parse(text(at("labelSelectorPath"))).ok();
+                let at = |path: &str| text(paths, path).split('.').skip(1).fold(&*value, |value, field| &value[field]);
+                let selector = LabelSelector::parse(at("labelSelectorPath").as_str().unwrap_or_default()).ok();
                 (at("specReplicasPath"), at("statusReplicasPath"), selector.filter(|one| !one.is_everything()))
             }
             None => (&value["spec"]["replicas"], &value["status"]["replicas"], Some(selector_of(&value))),
@@ -44,7 +47,7 @@ impl Scale {
         if !desired.is_i64() {
             return Err(format!("{} {name:?} states no number of replicas", key.resource));
         }
-        let count = |value: &Value| number(value, 0).clamp(0, i32::MAX.into());
+        let count = |value: &Value| value.as_i64().unwrap_or(0).clamp(0, i32::MAX.into());
         Ok(Self { object, desired: count(desired), observed: count(observed), selector })
     }
 }

@@ -1,14 +1,22 @@
 //! The pods and ports that a Service selects, for Endpoints and EndpointSlices alike.
 
-use coracle_api::resources::SERVICES;
-use coracle_api::{LabelSelector, Object, ObjectKey};
+use coracle_api::pod::is_sidecar;
+use coracle_api::resources::{ENDPOINT_SLICE, ENDPOINT_SLICES, SERVICES};
+use coracle_api::typed::{SERVICE_NAME_LABEL, Service, ServicePort};
+use coracle_api::{Gvk, LabelSelector, Object, ObjectKey};
+use coracle_base::Rng;
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::PodIndex;
-use crate::object::{list, text};
+use crate::object::{controller_reference, label};
 use crate::pod::{Container, Pod, PodEntry};
+use crate::{Action, PodIndex};
+
+/// The label that tells which controller keeps an EndpointSlice.
+const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// The label of the endpoints of a Service without an address.
+pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// The view's cache keeps a Service's parsed selector, because each change of a pod needs it.
 #[derive(Deserialize)]
@@ -17,7 +25,7 @@ struct ServiceSelector(LabelSelector);
 
 impl From<Value> for ServiceSelector {
     fn from(service: Value) -> Self {
-        Self(selector(&service).unwrap_or_else(LabelSelector::nothing))
+        Self(selector(Service(&service)).unwrap_or_else(LabelSelector::nothing))
     }
 }
 
@@ -34,20 +42,10 @@ pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
 }
 
 /// The selector of a service whose endpoints are ours to keep; `None` where a user keeps them, or where there are none.
-pub(crate) fn selector(service: &Value) -> Option<LabelSelector> {
-    let selector = &service["spec"]["selector"];
-    let selects = selector.as_object().is_some_and(|map| !map.is_empty());
-    (selects && service["spec"]["type"] != "ExternalName").then(|| LabelSelector::from_map(selector))
-}
-
-/// Whether pods count before they are ready.
-pub(crate) fn publishes_unready(service: &Value) -> bool {
-    service["spec"]["publishNotReadyAddresses"] == true
-}
-
-/// Whether it has no address of its own.
-pub(crate) fn is_headless(service: &Value) -> bool {
-    service["spec"]["clusterIP"] == "None"
+pub(crate) fn selector(service: Service<'_>) -> Option<LabelSelector> {
+    let selector = service.spec().selector();
+    let selects = !selector.is_empty();
+    (selects && service.spec().r#type() != "ExternalName").then(|| LabelSelector::from_map(selector.json()))
 }
 
 /// The selected pods that have an address and have not ended, in name order.
@@ -58,26 +56,26 @@ pub(crate) fn pods(index: &PodIndex, namespace: &str, selector: &LabelSelector) 
 }
 
 /// The service's ports as they are on this pod; a named target port that the pod does not have is left out.
-pub(crate) fn ports(service: &Value, pod: &Pod) -> Vec<Value> {
-    list(&service["spec"]["ports"]).iter().filter_map(|port| resolve(port, pod)).collect()
+pub(crate) fn ports(service: Service<'_>, pod: &Pod) -> Vec<Value> {
+    service.spec().ports().filter_map(|port| resolve(port, pod)).collect()
 }
 
-fn resolve(port: &Value, pod: &Pod) -> Option<Value> {
-    let protocol = if port["protocol"].is_null() { "TCP" } else { text(&port["protocol"]) };
-    let number = match &port["targetPort"] {
+fn resolve(port: ServicePort<'_>, pod: &Pod) -> Option<Value> {
+    let protocol = port.protocol_or_tcp();
+    let number = match port.target_port() {
         Value::String(name) => named_port(pod, name, protocol)?,
         Value::Number(number) if number.as_i64() != Some(0) => number.as_i64()?,
-        _ => port["port"].as_i64()?,
+        _ => port.port(),
     };
-    let mut resolved = json!({"name": text(&port["name"]), "port": number, "protocol": protocol});
-    if !port["appProtocol"].is_null() {
-        resolved["appProtocol"] = port["appProtocol"].clone();
+    let mut resolved = json!({"name": port.name(), "port": number, "protocol": protocol});
+    if let Some(protocol) = port.app_protocol() {
+        resolved["appProtocol"] = protocol.into();
     }
     Some(resolved)
 }
 
 fn named_port(pod: &Pod, name: &str, protocol: &str) -> Option<i64> {
-    let sidecar = |container: &&Container| container.restart_policy == "Always";
+    let sidecar = |container: &&Container| is_sidecar(&container.restart_policy);
     let containers = pod.spec.init_containers.iter().filter(sidecar).chain(&pod.spec.containers);
     let mut ports = containers.flat_map(|container| &container.ports);
     let matches = |port: &&crate::pod::ContainerPort| {
@@ -101,4 +99,31 @@ pub(crate) fn target_reference(entry: &PodEntry) -> Value {
 pub(crate) fn hostname<'a>(service: &Object, pod: &'a Pod) -> Option<&'a str> {
     let named = !pod.spec.hostname.is_empty() && pod.spec.subdomain == *service.key().name;
     named.then_some(pod.spec.hostname.as_str())
+}
+
+/// The name of a slice's Service, if this manager keeps the slice.
+pub(crate) fn service_name<'a>(slice: &'a Object, manager: &str) -> Option<&'a str> {
+    let name = slice.metadata().labels.get(SERVICE_NAME_LABEL)?;
+    (label(slice, MANAGED_BY) == manager).then_some(name)
+}
+
+/// The labels of the slices of a Service or of Endpoints.
+pub(crate) fn slice_labels(owner: &Object, manager: &str) -> Value {
+    let mut labels = json!(owner.metadata().labels);
+    labels[SERVICE_NAME_LABEL] = (*owner.key().name).into();
+    labels[MANAGED_BY] = manager.into();
+    labels
+}
+
+/// Creates an EndpointSlice. `slice` has all fields but the kind and the metadata.
+pub(crate) fn create_slice(owner: &Object, gvk: &Gvk, labels: Value, mut slice: Value, rng: &mut Rng) -> Action {
+    let ObjectKey { namespace, name: service, .. } = owner.key();
+    let name = format!("{service}-{}", rng.name_suffix(5));
+    slice["kind"] = "EndpointSlice".into();
+    slice["apiVersion"] = ENDPOINT_SLICE.api_version().into();
+    slice["metadata"] = json!({
+        "name": name, "generateName": format!("{service}-"), "namespace": &**namespace, "labels": labels,
+        "ownerReferences": [controller_reference(owner, gvk)],
+    });
+    Action::Create { key: ObjectKey::new(ENDPOINT_SLICES, namespace, &name), object: slice }
 }

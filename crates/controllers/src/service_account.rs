@@ -1,6 +1,7 @@
 //! The objects that pods need in every namespace: the ServiceAccount `default` and the cluster's root certificate.
 
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS};
+use coracle_api::typed::ConfigMap;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::json;
@@ -79,15 +80,14 @@ impl Controller for RootCaPublisher {
             });
             return vec![Action::Create { key: map, object }].into();
         };
-        if value["data"] == data && value["metadata"]["annotations"][DESCRIPTION] == ABOUT {
+        let stored = ConfigMap(&value);
+        if *stored.data().json() == data && stored.metadata().annotations().get(DESCRIPTION) == Some(ABOUT) {
             return Outcome::default();
         }
         // The controller removes keys that other writers added.
         let mut wanted = data;
-        for name in value["data"].as_object().into_iter().flatten().map(|(name, _)| name) {
-            if name != "ca.crt" {
-                wanted[name] = serde_json::Value::Null;
-            }
+        for (name, _) in stored.data().entries().filter(|(name, _)| *name != "ca.crt") {
+            wanted[name] = serde_json::Value::Null;
         }
         vec![patch(&object, None, json!({"metadata": {"annotations": {DESCRIPTION: ABOUT}}, "data": wanted}))].into()
     }
@@ -99,7 +99,7 @@ fn namespace_of(_: &View, object: &Object, name: &str) -> Vec<ObjectKey> {
 
 /// Whether things may still be created in the namespace.
 fn is_open(view: &View, namespace: &ObjectKey) -> bool {
-    view.object(namespace).is_some_and(|object| object.metadata().deletion_timestamp.is_none())
+    view.object(namespace).is_some_and(|object| !object.is_terminating())
 }
 
 #[cfg(test)]

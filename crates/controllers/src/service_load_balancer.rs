@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
+use coracle_api::typed::{EndpointSlice, Node, SERVICE_NAME_LABEL, Service};
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::object::{list, patch_status, read, text, value_of, warning};
+use crate::object::{patch_status, read, value_of, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// A node with this label is behind no load balancer.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// A node with this annotation has no machine, and opens nothing.
@@ -53,15 +53,16 @@ impl Controller for ServiceLoadBalancerController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
-        if !is_ours(&value) || object.metadata().deletion_timestamp.is_some() {
+        let service = Service(&value);
+        if !is_ours(service) || object.is_terminating() {
             return Outcome::default();
         }
-        let is_taken = has_taken_port(context.view, &object, &value);
-        let addresses = if is_taken { BTreeSet::new() } else { addresses(context.view, key, &value) };
+        let is_taken = has_taken_port(context.view, &object, service);
+        let addresses = if is_taken { BTreeSet::new() } else { addresses(context.view, key, service) };
         let ingress: Vec<Value> =
             addresses.into_iter().map(|address| json!({"ip": address, "ipMode": "VIP"})).collect();
         let balancer = if ingress.is_empty() { json!({}) } else { json!({"ingress": ingress}) };
-        let before = list(&value["status"]["loadBalancer"]["ingress"]);
+        let before = service.status().load_balancer().ingress().json();
         let mut actions = Vec::new();
         if before != ingress.as_slice() {
             // A merge patch keeps the fields that it does not name.
@@ -79,13 +80,13 @@ impl Controller for ServiceLoadBalancerController {
 }
 
 /// Whether the nodes are its load balancer: one with a class is another controller's.
-fn is_ours(service: &Value) -> bool {
-    service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
+fn is_ours(service: Service<'_>) -> bool {
+    service.spec().r#type() == "LoadBalancer" && service.spec().load_balancer_class().is_none()
 }
 
 /// The same for a stored Service. The attribute spares the parser for Services of other types.
 fn is_balanced(service: &Object) -> bool {
-    service.attribute("spec.type") == "LoadBalancer" && is_ours(&service.fields(CLASS))
+    service.attribute("spec.type") == "LoadBalancer" && is_ours(Service(&service.fields(CLASS)))
 }
 
 /// Every service that the nodes balance.
@@ -107,73 +108,68 @@ fn with_neighbours(view: &View, service: &Object) -> Vec<ObjectKey> {
 }
 
 fn service_of_slice(view: &View, slice: &Object) -> Vec<ObjectKey> {
-    let name = slice.metadata().labels.get(SERVICE_NAME);
+    let name = slice.metadata().labels.get(SERVICE_NAME_LABEL);
     let key = name.map(|name| ObjectKey::new(SERVICES, &slice.key().namespace, name));
-    let stays_local = |key: &ObjectKey| read(view, key).is_some_and(|(_, value)| is_ours(&value) && is_local(&value));
+    let stays_local = |key: &ObjectKey| {
+        read(view, key).is_some_and(|(_, value)| is_ours(Service(&value)) && is_local(Service(&value)))
+    };
     key.filter(stays_local).into_iter().collect()
 }
 
-fn is_local(service: &Value) -> bool {
-    service["spec"]["externalTrafficPolicy"] == "Local"
+fn is_local(service: Service<'_>) -> bool {
+    service.spec().external_traffic_policy() == "Local"
 }
 
 /// Whether an older service has one of the service's ports. Of two that are as old by the second, the one with an address was first.
-fn has_taken_port(view: &View, service: &Object, value: &Value) -> bool {
-    let rank = |object: &Object, value: &Value| {
-        let has_none = list(&value["status"]["loadBalancer"]["ingress"]).is_empty();
+fn has_taken_port(view: &View, service: &Object, value: Service<'_>) -> bool {
+    let rank = |object: &Object, value: Service<'_>| {
+        let has_none = value.status().load_balancer().ingress().is_empty();
         (object.metadata().creation_timestamp, has_none, object.key().clone())
     };
     let (own, ports) = (rank(service, value), ports(value));
     view.list(&SERVICES, None)
-        .filter(|other| other.metadata().deletion_timestamp.is_none() && is_balanced(other))
+        .filter(|other| !other.is_terminating() && is_balanced(other))
         .filter_map(|other| Some((other, value_of(view, other)?)))
-        .any(|(other, value)| rank(other, &value) < own && !self::ports(&value).is_disjoint(&ports))
+        .any(|(other, value)| rank(other, Service(&value)) < own && !self::ports(Service(&value)).is_disjoint(&ports))
 }
 
 /// `80/TCP` and so on.
-fn ports(service: &Value) -> BTreeSet<String> {
-    let protocol = |port: &Value| port["protocol"].as_str().unwrap_or("TCP").to_owned();
-    list(&service["spec"]["ports"]).iter().map(|port| format!("{}/{}", port["port"], protocol(port))).collect()
+fn ports(service: Service<'_>) -> BTreeSet<String> {
+    service.spec().ports().map(|port| format!("{}/{}", port.port(), port.protocol_or_tcp())).collect()
 }
 
 /// The addresses of the nodes behind the load balancer: those outside where any node has one, else those inside.
-fn addresses(view: &View, key: &ObjectKey, service: &Value) -> BTreeSet<String> {
+fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<String> {
     let local = is_local(service).then(|| nodes_with_endpoints(view, key));
     let nodes: Vec<Value> = view
         .list(&NODES, None)
         .filter(|node| local.as_ref().is_none_or(|local| local.contains(&*node.key().name)))
-        .filter(|node| !node.metadata().labels.contains_key(EXCLUDED) && node.metadata().deletion_timestamp.is_none())
+        .filter(|node| !node.metadata().labels.contains_key(EXCLUDED) && !node.is_terminating())
         .map(|node| node.fields(REACH))
-        .filter(|node| is_ready(node) && !is_fake(node))
+        .filter(|node| Node(node).is_ready() && !is_fake(node))
         .collect();
     let of_type = |wanted: &str| -> BTreeSet<String> {
-        let all = nodes.iter().flat_map(|node| list(&node["status"]["addresses"]));
-        all.filter(|address| address["type"] == wanted).map(|address| text(&address["address"]).to_owned()).collect()
+        nodes.iter().flat_map(|node| Node(node).addresses(wanted)).map(str::to_owned).collect()
     };
     let outside = of_type("ExternalIP");
     if outside.is_empty() { of_type("InternalIP") } else { outside }
 }
 
 fn is_fake(node: &Value) -> bool {
-    !node["metadata"]["annotations"][FAKE].is_null()
-}
-
-fn is_ready(node: &Value) -> bool {
-    let conditions = list(&node["status"]["conditions"]);
-    conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    Node(node).metadata().annotations().get(FAKE).is_some()
 }
 
 fn nodes_with_endpoints(view: &View, key: &ObjectKey) -> BTreeSet<String> {
     let of_service = |slice: &&std::sync::Arc<Object>| {
-        slice.metadata().labels.get(SERVICE_NAME).map(String::as_str) == Some(&*key.name)
+        slice.metadata().labels.get(SERVICE_NAME_LABEL).map(String::as_str) == Some(&*key.name)
     };
     let slices = view.list(&ENDPOINT_SLICES, Some(&key.namespace)).filter(of_service);
     let values = slices.filter_map(|slice| value_of(view, slice));
-    let ready = |endpoint: &&Value| endpoint["conditions"]["ready"] != false;
+
     values
         .flat_map(|slice| {
-            let endpoints = list(&slice["endpoints"]).iter().filter(ready);
-            endpoints.filter_map(|e| e["nodeName"].as_str().map(str::to_owned)).collect::<Vec<_>>()
+            let endpoints = EndpointSlice(&slice).endpoints().filter(|one| one.is_ready());
+            endpoints.filter_map(|one| one.node_name().map(str::to_owned)).collect::<Vec<_>>()
         })
         .collect()
 }

@@ -11,16 +11,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use coracle_api::resources::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS};
+use coracle_api::typed::{Pod, Workload, WorkloadSpec};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::manager::ACTIONS_MAX;
-use crate::object::{controller_key, count, label, number, patch, warning};
+use crate::object::{controller_key, count, label, patch, warning};
 use crate::pod::PodEntry;
 use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
 use crate::workload::{BATCH_MAX, Batches, Revision, owners_of};
-use crate::{Action, Context, Controller, EventType, Failure, Outcome, Verb, Watch};
+use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
 const NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
@@ -105,7 +106,7 @@ fn sets_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
 /// A set with its pods by ordinal.
 struct Ordinals<'a> {
     round: &'a Round<'a>,
-    spec: &'a Value,
+    spec: WorkloadSpec<'a>,
     pods: BTreeMap<i64, &'a PodEntry>,
     /// It may hold two billion ordinals, so each walk over it stops at the first missing pods.
     wanted: Range<i64>,
@@ -118,20 +119,20 @@ struct Ordinals<'a> {
 
 impl<'a> Ordinals<'a> {
     fn of(round: &'a Round<'a>) -> Self {
-        let (spec, status) = (&round.set.value["spec"], &round.set.value["status"]);
-        let start = number(&spec["ordinals"]["start"], 0);
+        let (spec, status) = (Workload(round.set.value).spec(), Workload(round.set.value).status());
+        let start = spec.ordinals().start();
         let current =
             round.history.older.iter().find(|revision| {
-                status["currentRevision"] == revision.name() && revision.template()["spec"].is_object()
+                status.current_revision() == revision.name() && Pod(revision.template()).spec().exists()
             });
         Self {
             round,
             spec,
             pods: round.pods.iter().filter_map(|entry| Some((split(entry.object.key())?.1, entry))).collect(),
-            wanted: start..start + number(&spec["replicas"], 1),
-            partition: start + number(&spec["updateStrategy"]["rollingUpdate"]["partition"], 0),
+            wanted: start..start + spec.replicas().unwrap_or(1),
+            partition: start + spec.update_strategy().rolling_update().partition().unwrap_or(0),
             current: current.unwrap_or(&round.history.newest),
-            is_ordered: spec["podManagementPolicy"] != "Parallel",
+            is_ordered: spec.pod_management_policy() != "Parallel",
         }
     }
 
@@ -172,7 +173,7 @@ impl<'a> Ordinals<'a> {
 
     /// The highest outdated pod, once all pods above it are available. Both management policies update one pod at a time.
     fn next_to_update(&self) -> Option<i64> {
-        if self.spec["updateStrategy"]["type"] == "OnDelete" {
+        if self.spec.update_strategy().r#type() == "OnDelete" {
             return None;
         }
         for ordinal in (self.partition..self.wanted.end).rev() {
@@ -200,7 +201,7 @@ impl<'a> Ordinals<'a> {
             false
         });
         batches.create(set.object, set.selected(free.map(|ordinal| self.new_pod(ordinal))), &mut creations);
-        actions.extend(obstacle.map(|message| set.event(EventType::Warning, "FailedCreate", message)));
+        actions.extend(obstacle.map(|message| warning(set.object, "FailedCreate", message)));
         // A pod without a node may wait for a claim that was deleted after the pod's creation.
         let unplaced = self.pods.range(self.wanted.clone()).filter_map(|(ordinal, entry)| {
             (entry.is_active() && entry.pod.spec.node_name.is_empty()).then_some(*ordinal)
@@ -236,8 +237,8 @@ impl<'a> Ordinals<'a> {
         labels[INDEX_LABEL] = ordinal.to_string().into();
         labels[REVISION_LABEL] = revision.name().into();
         pod["spec"]["hostname"] = (*key.name).into();
-        pod["spec"]["subdomain"] = self.spec["serviceName"].as_str().unwrap_or_default().into();
-        pod["spec"]["volumes"] = self.volumes(&pod["spec"]["volumes"], ordinal);
+        pod["spec"]["subdomain"] = self.spec.service_name().into();
+        pod["spec"]["volumes"] = self.volumes(Pod(&pod).spec().volumes(), ordinal);
         (key, pod)
     }
 
@@ -266,7 +267,7 @@ impl<'a> Ordinals<'a> {
             "updatedReplicas": count(updated),
             "currentRevision": current.name(),
             "updateRevision": newest.name(),
-            "collisionCount": number(&self.round.set.value["status"]["collisionCount"], 0),
+            "collisionCount": Workload(self.round.set.value).status().collision_count().unwrap_or(0),
         })
     }
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
+use coracle_api::taint::{Taint, Toleration};
+use coracle_api::typed::{Node, Pod, seconds};
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_store::View;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::node::NodeHealth;
-use crate::object::{delete, list, patch_status, read, set_condition, text, time, value_of};
-use crate::pod::Toleration;
-use crate::{Action, Context, Controller, EventRecord, EventType, Outcome, Watch};
+use crate::object::{conditions_of, delete, notice, patch_status, read, set_condition, value_of};
+
+use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// The taint eviction controller.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Controller for TaintEvictionController {
             return Outcome::default();
         }
         let node = read(context.view, &ObjectKey::new(NODES, "", &entry.pod.spec.node_name));
-        let taints = node.as_ref().map_or(&[][..], |(_, value)| list(&value["spec"]["taints"]));
+        let taints = node.iter().flat_map(|(_, value)| Node(value).spec().taints());
         let now = context.now.wall;
         match deadline(&tolerations(&entry.object), taints, now) {
             None if self.waiting.remove(key) => vec![event(&entry.object, "Cancelling deletion of Pod")].into(),
@@ -71,8 +71,7 @@ fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
 
 fn tolerations(pod: &Object) -> Vec<Toleration> {
     const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
-    let fields = pod.fields(TOLERATIONS);
-    list(&fields["spec"]["tolerations"]).iter().filter_map(|one| Toleration::deserialize(one).ok()).collect()
+    Pod(&pod.fields(TOLERATIONS)).spec().tolerations().collect()
 }
 
 /// Called for the node before and after a change, so that pods are woken when a taint comes and when it goes.
@@ -89,17 +88,15 @@ fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
 const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
 
 /// The time of a pod's eviction. `None` means never, as with a toleration without seconds.
-fn deadline(tolerations: &[Toleration], taints: &[Value], now: Timestamp) -> Option<Timestamp> {
+fn deadline(tolerations: &[Toleration], taints: impl Iterator<Item = Taint>, now: Timestamp) -> Option<Timestamp> {
     let mut earliest: Option<Timestamp> = None;
-    for taint in taints.iter().filter(|taint| taint["effect"] == "NoExecute") {
-        let (key, value) = (text(&taint["key"]), text(&taint["value"]));
-        let mut matching = tolerations.iter().filter(|t| t.tolerates(key, value, "NoExecute")).peekable();
-        let added = time(&taint["timeAdded"]).unwrap_or(now);
+    for taint in taints.filter(|taint| taint.effect == "NoExecute") {
+        let mut matching = tolerations.iter().filter(|t| t.tolerates(&taint)).peekable();
+        let added = taint.time_added.unwrap_or(now);
         let at = if matching.peek().is_none() {
             Some(now)
         } else {
-            let seconds = matching.filter_map(|toleration| toleration.seconds).min();
-            seconds.map(|seconds| added + Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+            matching.filter_map(|toleration| toleration.seconds).min().map(|least| added + seconds(least))
         };
         earliest = [earliest, at].into_iter().flatten().min();
     }
@@ -108,14 +105,13 @@ fn deadline(tolerations: &[Toleration], taints: &[Value], now: Timestamp) -> Opt
 
 fn event(pod: &Object, what: &str) -> Action {
     let message = format!("{what} {}/{}", pod.key().namespace, pod.key().name);
-    let uid = pod.metadata().uid.as_ref();
-    Action::Event(EventRecord::new(pod.key(), uid, EventType::Normal, "TaintManagerEviction", message))
+    notice(pod, "TaintManagerEviction", message)
 }
 
 fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
     let mut actions = vec![event(pod, "Marking for deletion Pod")];
     if let Some(value) = value_of(context.view, pod) {
-        let mut conditions = list(&value["status"]["conditions"]).to_vec();
+        let mut conditions = conditions_of(&value);
         let message = "Taint manager: deleting due to NoExecute taint";
         set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByTaintManager", message, context.now.wall);
         actions.extend(patch_status(pod, &value, json!({ "conditions": conditions })));

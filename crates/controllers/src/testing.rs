@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_api::registry::Registry;
 use coracle_api::resources as r;
+use coracle_api::typed::Volume;
 use coracle_api::{
     Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Response, Revision, Status, canonical_json, storage,
 };
@@ -185,8 +186,9 @@ impl World {
         attributes.insert("spec.nodeName".into(), value["spec"]["nodeName"].as_str().unwrap_or_default().into());
         attributes.insert("spec.type".into(), text(&value["spec"]["type"]).into());
         attributes.insert("status.phase".into(), text(&value["status"]["phase"]).into());
-        let volumes = crate::object::list(&value["spec"]["volumes"]);
-        let claims: Vec<String> = volumes.iter().filter_map(|volume| storage::claim_name(&key.name, volume)).collect();
+        let volumes = list(&value["spec"]["volumes"]);
+        let claims: Vec<String> =
+            volumes.iter().filter_map(|volume| storage::claim_name(&key.name, Volume(volume))).collect();
         attributes.insert(storage::attribute::CLAIMS.into(), claims.join(",").as_str().into());
         if let Some(claim) = value["spec"].get("claimRef") {
             let claim = format!("{}/{}", text(&claim["namespace"]), text(&claim["name"]));
@@ -342,7 +344,7 @@ impl World {
         let view = self.view();
         let value = view.object(&key_of(key)).expect("the object is there").value(None);
         let one = |c: &Value| format!("{}={} {}", text(&c["type"]), text(&c["status"]), text(&c["reason"]));
-        let mut all: Vec<String> = crate::object::list(&value["status"]["conditions"]).iter().map(one).collect();
+        let mut all: Vec<String> = list(&value["status"]["conditions"]).iter().map(one).collect();
         all.sort();
         all.join(", ")
     }
@@ -351,10 +353,6 @@ impl World {
     pub(crate) fn names(&self, resource: &GroupResource) -> Vec<String> {
         self.view().list(resource, None).map(|object| object.key().name.to_string()).collect()
     }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 fn gvk(resource: &GroupResource) -> Gvk {
@@ -580,4 +578,14 @@ impl Harness {
             }
         }
     }
+}
+
+/// The text of a JSON value, empty without one.
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// The items of a JSON value, none unless it is a list.
+pub(crate) fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -1,10 +1,11 @@
 //! Removes the protecting finalizer of a deleted VolumeAttributesClass once no volume and no claim names the class.
 
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTRIBUTES_CLASSES};
+use coracle_api::typed::{ModifyVolumeStatus, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 
-use crate::object::set_finalizer;
+use crate::object::{is_held_by, set_finalizer};
 use crate::{Context, Controller, Outcome, Watch};
 
 const FINALIZER: &str = "kubernetes.io/vac-protection";
@@ -29,10 +30,7 @@ impl Controller for VolumeAttributesClassProtection {
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let is_used_by = |resource| view.list(&resource, None).any(|user| classes_of(view, user).contains(key));
         let free = view.object(key).filter(|class| {
-            class.metadata().deletion_timestamp.is_some()
-                && class.metadata().finalizers.iter().any(|name| name == FINALIZER)
-                && !is_used_by(PERSISTENT_VOLUMES)
-                && !is_used_by(PERSISTENT_VOLUME_CLAIMS)
+            is_held_by(class, FINALIZER) && !is_used_by(PERSISTENT_VOLUMES) && !is_used_by(PERSISTENT_VOLUME_CLAIMS)
         });
         Vec::from_iter(free.map(|class| set_finalizer(class, FINALIZER, false))).into()
     }
@@ -40,12 +38,12 @@ impl Controller for VolumeAttributesClassProtection {
 
 fn classes_of(_view: &View, user: &Object) -> Vec<ObjectKey> {
     let value = user.value(None);
-    let places = [
-        "/spec/volumeAttributesClassName",
-        "/status/currentVolumeAttributesClassName",
-        "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
-    ];
-    let names = places.into_iter().filter_map(|place| value.pointer(place)?.as_str());
+    // A volume has the first of these fields too.
+    let (spec, status) = (PersistentVolumeClaim(&value).spec(), PersistentVolumeClaim(&value).status());
+    let target = status.modify_volume_status().present().map(ModifyVolumeStatus::target_volume_attributes_class_name);
+    let names = [spec.volume_attributes_class_name(), status.current_volume_attributes_class_name(), target]
+        .into_iter()
+        .flatten();
     names.map(|name| ObjectKey::new(VOLUME_ATTRIBUTES_CLASSES, "", name)).collect()
 }
 

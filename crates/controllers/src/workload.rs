@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::resources::{POD, PODS, STATEFUL_SET};
+use coracle_api::typed::{Workload, seconds};
 use coracle_api::{GroupResource, Gvk, LabelSelector, Metadata, Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -22,12 +23,12 @@ pub(crate) use self::hold::Hold;
 pub(crate) use self::rank::first_to_go;
 use crate::manager::ACTIONS_MAX;
 use crate::object::{
-    controller_key, controller_reference, delete, finalizers, from_template, number, owner_references, patch,
+    controller_key, controller_reference, delete, finalizers, from_template, notice, owner_references, patch,
     selecting, selector_of,
 };
 use crate::pod::PodEntry;
 use crate::pod_index::members;
-use crate::{Action, Context, EventRecord, EventType, PodIndex, Refusals, Verb};
+use crate::{Action, Context, PodIndex, Refusals, Verb};
 
 /// How many pods are created or deleted at once. With their Events, they fill the actions that the manager takes of a key.
 pub(crate) const BATCH_MAX: usize = 50;
@@ -48,7 +49,7 @@ pub(crate) fn owners_of(view: &View, pod: &Object, resource: &GroupResource, kin
 
 /// How long a pod has to be ready before it is available.
 pub(crate) fn min_ready(set: &Value) -> Duration {
-    Duration::from_secs(u64::try_from(number(&set["spec"]["minReadySeconds"], 0)).unwrap_or(0))
+    seconds(Workload(set).spec().min_ready_seconds())
 }
 
 /// A count, or a percentage of `all` that rounds up or down. `None` for an absent value.
@@ -62,7 +63,7 @@ pub(crate) fn share(value: &Value, all: i64, rounds_up: bool) -> Option<i64> {
 
 /// An object that owns others. The methods about pods read its `spec.selector` and `spec.template`.
 #[derive(Debug)]
-pub(crate) struct Workload<'a> {
+pub(crate) struct Owner<'a> {
     pub(crate) object: &'a Object,
     pub(crate) value: &'a Value,
     pub(crate) gvk: Gvk,
@@ -70,7 +71,7 @@ pub(crate) struct Workload<'a> {
     pub(crate) finalizer: Option<&'static str>,
 }
 
-impl Workload<'_> {
+impl Owner<'_> {
     /// Its pods, ended and terminating ones too. Adopts matching orphans, and releases pods that no longer match.
     pub(crate) fn claim(&self, index: &PodIndex, actions: &mut Vec<Action>) -> Vec<PodEntry> {
         self.claim_where(index, |_| true, PodEntry::is_active, actions)
@@ -108,7 +109,7 @@ impl Workload<'_> {
         pods.extend(members(
             index.controlled_by(self.object).into_iter().filter(|(labels, _)| !selector.matches(labels)),
         ));
-        if !self.is_going() {
+        if !self.object.is_terminating() {
             let orphans = index.orphans(&self.object.key().namespace, selector);
             pods.extend(orphans.into_iter().filter(|entry| !entry.is_going() && may_adopt(entry)));
         }
@@ -125,11 +126,6 @@ impl Workload<'_> {
         pod.metadata().controller().is_some_and(|reference| Some(&reference.uid) == self.object.metadata().uid.as_ref())
     }
 
-    /// Whether it is being deleted.
-    pub(crate) fn is_going(&self) -> bool {
-        self.object.metadata().deletion_timestamp.is_some()
-    }
-
     fn set_owned(&self, pod: &Object, owned: bool) -> Action {
         let uid = self.object.metadata().uid.as_ref();
         let own = owned.then(|| controller_reference(self.object, &self.gvk));
@@ -143,14 +139,14 @@ impl Workload<'_> {
     /// A pod from the template. The controller draws the name, so that the Event can name the pod.
     pub(crate) fn new_pod(&self, generate_name: &str, rng: &mut Rng) -> (ObjectKey, Value) {
         let key = self.draw_key(generate_name, rng);
-        let pod = self.pod_of(&self.value["spec"]["template"], generate_name, &key.name);
+        let pod = self.pod_of(Workload(self.value).spec().template().json(), generate_name, &key.name);
         (key, pod)
     }
 
     /// Pods from the template without end, with free names. A large set draws a taken name often, and a refusal restarts its slow start.
     pub(crate) fn new_pods(&self, view: &View, rng: &mut Rng) -> impl Iterator<Item = (ObjectKey, Value)> {
         let generate_name = format!("{}-", self.object.key().name);
-        let model = self.pod_of(&self.value["spec"]["template"], &generate_name, "");
+        let model = self.pod_of(Workload(self.value).spec().template().json(), &generate_name, "");
         let mut drawn = BTreeSet::new();
         std::iter::repeat_with(move || self.draw_key(&generate_name, rng))
             .filter(move |key| view.object(key).is_none() && drawn.insert(key.name.clone()))
@@ -203,17 +199,6 @@ impl Workload<'_> {
         }
         format!("{verb}d pod: {}", pod.name)
     }
-
-    /// An Event about it.
-    pub(crate) fn event(&self, event_type: EventType, reason: &'static str, message: String) -> Action {
-        Action::Event(EventRecord::new(
-            self.object.key(),
-            self.object.metadata().uid.as_ref(),
-            event_type,
-            reason,
-            message,
-        ))
-    }
 }
 
 /// The pods that a controller creates and deletes for one workload, remembered between reconciles.
@@ -255,7 +240,7 @@ impl Batches {
     }
 
     /// Records the Events of the last batch's successes. A refused creation restarts the slow start.
-    pub(crate) fn report(&mut self, context: Context<'_>, workload: &Workload<'_>, actions: &mut Vec<Action>) {
+    pub(crate) fn report(&mut self, context: Context<'_>, workload: &Owner<'_>, actions: &mut Vec<Action>) {
         let view = context.view;
         for failure in context.refusals.last().iter().filter(|failure| failure.verb == Verb::Create) {
             self.created.remove(&failure.target);
@@ -263,12 +248,12 @@ impl Batches {
         }
         for pod in std::mem::take(&mut self.created) {
             if view.object(&pod).is_some() {
-                actions.push(workload.event(EventType::Normal, "SuccessfulCreate", workload.did("Create", &pod)));
+                actions.push(notice(workload.object, "SuccessfulCreate", workload.did("Create", &pod)));
             }
         }
         for pod in std::mem::take(&mut self.deleted) {
-            if view.object(&pod).is_none_or(|pod| pod.metadata().deletion_timestamp.is_some()) {
-                actions.push(workload.event(EventType::Normal, "SuccessfulDelete", workload.did("Delete", &pod)));
+            if view.object(&pod).is_none_or(|pod| pod.is_terminating()) {
+                actions.push(notice(workload.object, "SuccessfulDelete", workload.did("Delete", &pod)));
             }
         }
     }

@@ -582,7 +582,7 @@ struct RangeSpec {
 fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
     let is_own = |pod: &&Arc<Object>| {
         let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));
-        let ended = matches!(pod.attribute("status.phase"), "Succeeded" | "Failed");
+        let ended = coracle_api::pod::is_terminal(pod.attribute("status.phase"));
         !ended && view.typed::<RangeOfNode>(&node).is_some_and(|node| is_within(&node.spec.pod_cidr, address))
     };
     let pod = view.by_attribute(&PODS, "status.podIP", &address.to_string())?.find(is_own)?;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
+use coracle_api::typed::Node;
 use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -249,10 +250,7 @@ fn addresses(view: &View) -> Vec<Value> {
         .filter(|node| node.fields(MARKS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION].is_null())
         .map(|node| node.value(None))
         .collect();
-    let is_ready = |node: &&Value| {
-        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-    };
+    let is_ready = |node: &&Value| Node(node).is_ready();
     let of_type = |wanted: &str| -> BTreeSet<String> {
         let all = nodes.iter().filter(is_ready).flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
         all.filter(|address| address["type"] == wanted)

@@ -7,17 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_api::selector::NodeTerm;
+use coracle_api::selector::RequiredNodes;
+use coracle_api::taint::Taint;
+use coracle_api::typed::{Pod, PodSpec, Sysctl};
 use coracle_api::{Fields, Uid, pod};
 use coracle_runtime::HostPort;
-use serde_json::Value;
 
 use crate::pod_spec::PodView;
 use crate::pod_worker::host_ports;
 use crate::{NodeConfig, Signal, reasons, size};
-
-/// Resources of this domain are settings of a pod's runtime, not something a node runs out of.
-const OWN_DOMAIN: &str = "coracle.dev/";
 
 /// The reason of a resize that even an empty node could not give.
 pub(crate) const INFEASIBLE: &str = "Infeasible";
@@ -49,7 +47,7 @@ impl Ledger {
     /// Notes a pod that takes up room. Only [`Self::resize`] changes its amounts.
     pub(crate) fn add(&mut self, pod: &PodView) {
         if !self.pods.contains_key(&pod.uid) {
-            let own = requests(&pod.value()["spec"]);
+            let own = requests(pod.spec());
             combine(&mut self.used, own.clone(), i64::saturating_add);
             self.pods.insert(pod.uid.clone(), own);
             for port in host_ports(pod) {
@@ -76,7 +74,7 @@ impl Ledger {
 
     /// Gives a pod the room of its new size. The error is the reason and the message of `PodResizePending`.
     pub(crate) fn resize(&mut self, wanted: &PodView, config: &NodeConfig) -> Result<(), Rejection> {
-        let requests = requests(&wanted.value()["spec"]);
+        let requests = requests(wanted.spec());
         for resource in pod::RESIZABLE {
             let of = |amounts: &Amounts| amounts.get(resource).copied().unwrap_or_default();
             let (requested, held) = (of(&requests), self.pods.get(&wanted.uid).map_or(0, of));
@@ -99,8 +97,8 @@ pub(crate) fn check(
     config: &NodeConfig,
     labels: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
-    let spec = &pod.value()["spec"];
-    let mut sysctls = items(&spec["securityContext"]["sysctls"]).filter_map(|sysctl| sysctl["name"].as_str());
+    let spec = pod.spec();
+    let mut sysctls = spec.security_context().sysctls().map(Sysctl::name);
     if let Some(name) = sysctls.find(|name| !is_safe(name)) {
         return Err(Rejection {
             reason: "SysctlForbidden",
@@ -120,7 +118,7 @@ pub(crate) fn check(
             return Err(insufficient(&resource, requested, used, capacity));
         }
     }
-    if !selects(spec, &config.name, labels) {
+    if !RequiredNodes::of(spec).matches(&config.name, labels) {
         let message = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         return Err(Rejection { reason: "NodeAffinity", message: message.into() });
     }
@@ -128,8 +126,8 @@ pub(crate) fn check(
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
         return Err(Rejection { reason: "NodePorts", message: message.into() });
     }
-    let os = spec["os"]["name"].as_str();
-    if os.is_some_and(|os| labels.get("kubernetes.io/os").is_some_and(|own| own != os)) {
+    let os = spec.os().name();
+    if !os.is_empty() && labels.get("kubernetes.io/os").is_some_and(|own| own != os) {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return Err(Rejection { reason: "PodOSNotSupported", message: message.into() });
     }
@@ -142,15 +140,10 @@ pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result
     if pressure.is_empty() || pod.is_critical() {
         return Ok(());
     }
-    let tolerates = |toleration: &Value| {
-        let text = |name: &str| toleration[name].as_str().unwrap_or_default();
-        matches!(text("effect"), "" | "NoSchedule")
-            && matches!(text("key"), "" | "node.kubernetes.io/memory-pressure")
-            && text("value").is_empty()
-    };
+    let taint = Taint::no_schedule("node.kubernetes.io/memory-pressure");
     if pressure.iter().all(|condition| *condition == Signal::Memory.condition())
         && (pod.qos_class() != "BestEffort"
-            || items(&pod.object.fields(TOLERATIONS)["spec"]["tolerations"]).any(tolerates))
+            || Pod(&pod.object.fields(TOLERATIONS)).spec().tolerations().any(|one| one.tolerates(&taint)))
     {
         return Ok(());
     }
@@ -188,8 +181,9 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
 }
 
 /// The room that a pod takes.
-fn requests(spec: &Value) -> Amounts {
-    let counted = pod::requests(spec).into_iter().filter(|(name, _)| !name.starts_with(OWN_DOMAIN));
+fn requests(spec: PodSpec<'_>) -> Amounts {
+    let counted =
+        pod::requests(spec.json()).into_iter().filter(|(name, _)| !name.starts_with(pod::RUNTIME_RESOURCE_PREFIX));
     counted
         .map(|(name, amount)| {
             let number = size::count(&name, amount);
@@ -203,18 +197,4 @@ fn combine(into: &mut Amounts, other: Amounts, with: impl Fn(i64, i64) -> i64) {
         let own = into.entry(resource).or_default();
         *own = with(*own, amount);
     }
-}
-
-/// Whether `nodeSelector` and the required node affinity mean this node.
-fn selects(spec: &Value, name: &str, labels: &BTreeMap<String, String>) -> bool {
-    let selector = spec["nodeSelector"].as_object().into_iter().flatten();
-    let selected = selector.into_iter().all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str());
-    let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    selected
-        && (required.is_null()
-            || items(&required["nodeSelectorTerms"]).any(|term| NodeTerm::of(term).matches(name, labels)))
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }

@@ -15,22 +15,21 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::events::EventType;
-use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
     RuntimeCommand, RuntimeKind, Security, Terminal,
 };
-use serde_json::Value;
+use coracle_api::typed::{self, List, VolumeMount};
+use coracle_base::{Backoff, Instant, Timestamp};
 
 use crate::context::Context;
 use crate::downward::Downward;
 use crate::env::Environment;
 use crate::feature;
-use crate::pod_spec::{PodView, Role};
+use crate::pod_spec::{PodView, Role, non_empty};
 use crate::probe::{ProbeKind, Prober, Verdict};
 use crate::reasons;
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
-use crate::typed::{Container as ContainerSpecView, VolumeMount};
 use crate::{ContainerCheckpoint, security};
 
 /// The waits between tries to pull an image, and to create a container that could not be created.
@@ -172,9 +171,8 @@ pub(crate) struct Container {
 
 impl Container {
     /// A container that has not begun.
-    pub(crate) fn new(role: Role, spec: &ContainerSpecView, pod: &PodView, crash_loop_max: Duration) -> Self {
-        let own = spec_value(pod, role, &spec.name);
-        let named = own["restartPolicy"].as_str().map(|policy| RestartPolicy::parse(Some(policy)));
+    pub(crate) fn new(role: Role, spec: typed::Container<'_>, pod: &PodView, crash_loop_max: Duration) -> Self {
+        let named = spec.restart_policy().map(|policy| RestartPolicy::parse(Some(policy)));
         let policy = match (role, named.unwrap_or_else(|| pod.restart_policy())) {
             (Role::Sidecar, _) => RestartPolicy::Always,
             (Role::Init, RestartPolicy::Always) => RestartPolicy::OnFailure,
@@ -183,7 +181,7 @@ impl Container {
         };
         Self {
             role,
-            spec: Spec::new(spec.clone()),
+            spec: Spec::new(spec),
             step: Step::Idle,
             waiting: None,
             instance: None,
@@ -202,7 +200,7 @@ impl Container {
             ready_at: None,
             listens: false,
             says_unready: false,
-            restart_rules: RestartRules::of(own, policy),
+            restart_rules: RestartRules::of(spec, policy),
             restarts_all: false,
             resizing: None,
             finished: Instant::ZERO,
@@ -222,7 +220,7 @@ impl Container {
     }
 
     pub(crate) fn image(&self) -> &str {
-        self.spec.image.as_deref().unwrap_or_default()
+        self.spec.fields().image()
     }
 
     /// The id of the latest instance.
@@ -366,52 +364,45 @@ impl Container {
         context: &Context<'_>,
     ) -> Result<ContainerSpec, String> {
         let shared = &*context.shared;
-        let own = spec_value(pod, self.role, self.name());
+        let own = self.spec.fields();
         let runtime = self.runtime.and_then(|runtime| shared.config.runtimes.get(&runtime));
         let features = runtime.map(|runtime| &runtime.features).ok_or("the container has no runtime yet")?;
-        feature::check(&pod.value()["spec"], list_of(self.role), self.name(), features)?;
+        feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => Security::default(),
         };
         let downward = Downward { pod, config: &shared.config, address: Some(address) };
-        let environment = Environment::resolve(&self.spec, &shared.objects, downward)?;
-        let expand_all = |texts: &Option<Vec<String>>| -> Result<Vec<String>, String> {
-            texts.iter().flatten().map(|text| environment.expand(text)).collect()
+        let environment = Environment::resolve(own, &shared.objects, downward)?;
+        let expand_all = |texts: List<'_, &str>| -> Result<Vec<String>, String> {
+            texts.map(|text| environment.expand(text)).collect()
         };
-        let mounts = self.spec.volume_mounts.iter().flatten().map(|mount| mount_of(mount, &environment));
+        let mounts = own.volume_mounts().map(|mount| mount_of(mount, &environment));
         let mut mounts = mounts.collect::<Result<Vec<Mount>, String>>()?;
         for volume in crate::volume::claim::read_only(pod) {
             for mount in &mut mounts {
                 mount.read_only |= mount.volume == volume;
             }
         }
-        let ports =
-            self.spec.ports.iter().flatten().filter(|port| matches!(port.protocol.as_deref(), None | Some("TCP")));
+        let ports = own.ports().filter(|port| matches!(port.protocol(), "" | "TCP"));
         Ok(ContainerSpec {
             id: ContainerId { pod: pod.uid.clone(), container: self.spec.name.clone(), instance },
             runtime: self.runtime,
             image: self.image().to_owned(),
-            command: expand_all(&self.spec.command)?,
-            args: expand_all(&self.spec.args)?,
-            working_dir: self.spec.working_dir.clone().filter(|dir| !dir.is_empty()),
+            command: expand_all(own.command())?,
+            args: expand_all(own.args())?,
+            working_dir: non_empty(own.working_dir()).map(str::to_owned),
             mounts,
-            ports: ports.filter_map(|port| u16::try_from(port.container_port).ok()).collect(),
+            ports: ports.filter_map(|port| u16::try_from(port.container_port()).ok()).collect(),
             limits: self.allocated(pod).limits(pod, &shared.config),
             security,
-            terminal: Terminal {
-                stdin: self.spec.stdin == Some(true),
-                stdin_once: self.spec.stdin_once == Some(true),
-                tty: self.spec.tty == Some(true),
-            },
+            terminal: Terminal { stdin: own.stdin(), stdin_once: own.stdin_once(), tty: own.tty() },
             pod: pod.told_metadata(&shared.config.name),
             course: self.role.course(pod.restart_policy()),
-            stop_signal: own["lifecycle"]["stopSignal"].as_str().map(str::to_owned),
-            termination_message_path: self
-                .spec
-                .termination_message_path
-                .clone()
-                .unwrap_or_else(|| "/dev/termination-log".into()),
+            stop_signal: own.lifecycle().stop_signal().map(str::to_owned),
+            termination_message_path: non_empty(own.termination_message_path())
+                .unwrap_or("/dev/termination-log")
+                .into(),
             env: environment.into_pairs(),
         })
     }
@@ -553,7 +544,7 @@ impl Container {
             (None, 0) => reasons::COMPLETED.into(),
             (None, _) => reasons::ERROR.into(),
         };
-        let falls_back = self.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
+        let falls_back = self.spec.fields().termination_message_policy() == "FallbackToLogsOnError";
         let message = exit.message.filter(|message| !message.is_empty());
         let message = message.filter(|message| !falls_back || message != coracle_runtime::EXIT_STATUS_UNKNOWN);
         let message = message.or_else(|| exit.log_tail.filter(|tail| falls_back && exit.code != 0 && !tail.is_empty()));
@@ -667,11 +658,10 @@ impl Container {
 }
 
 /// A mount with its path inside the volume resolved. The error is the message of `CreateContainerConfigError`, in the kubelet's words.
-fn mount_of(mount: &VolumeMount, environment: &Environment) -> Result<Mount, String> {
-    let expression = mount.sub_path_expr.as_deref().filter(|expression| !expression.is_empty());
-    let sub_path = match expression {
+fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, String> {
+    let sub_path = match non_empty(mount.sub_path_expr()) {
         Some(expression) => Some(environment.expand_path(expression)?),
-        None => mount.sub_path.clone(),
+        None => Some(mount.sub_path().into()),
     };
     let sub_path = sub_path.filter(|path| !path.is_empty());
     if let Some(path) = &sub_path {
@@ -684,11 +674,11 @@ fn mount_of(mount: &VolumeMount, environment: &Environment) -> Result<Mount, Str
         }
     }
     Ok(Mount {
-        volume: mount.name.clone(),
-        path: mount.mount_path.clone(),
+        volume: mount.name().into(),
+        path: mount.mount_path().into(),
         sub_path,
-        read_only: mount.read_only.unwrap_or(false),
-        propagation: match mount.mount_propagation.as_deref() {
+        read_only: mount.read_only(),
+        propagation: match mount.mount_propagation() {
             Some("HostToContainer") => Propagation::HostToContainer,
             Some("Bidirectional") => Propagation::Bidirectional,
             _ => Propagation::None,
@@ -705,12 +695,6 @@ const fn list_of(role: Role) -> &'static str {
     }
 }
 
-/// A container as its pod's JSON has it: fields that are newer than the types are there too.
-fn spec_value<'a>(pod: &'a PodView, role: Role, name: &str) -> &'a Value {
-    let containers = pod.value()["spec"][list_of(role)].as_array().map(Vec::as_slice).unwrap_or_default();
-    containers.iter().find(|container| container["name"] == *name).unwrap_or(&Value::Null)
-}
-
 /// The status of a container whose exit the agent never saw.
 fn lost(instance: u32, started_at: Option<Timestamp>, message: &str, now: Timestamp) -> Termination {
     Termination {
@@ -725,13 +709,13 @@ fn lost(instance: u32, started_at: Option<Timestamp>, message: &str, now: Timest
     }
 }
 
-fn probers(spec: &ContainerSpecView) -> Vec<Prober> {
+fn probers(spec: typed::Container<'_>) -> Vec<Prober> {
     [
-        (ProbeKind::Startup, &spec.startup_probe),
-        (ProbeKind::Liveness, &spec.liveness_probe),
-        (ProbeKind::Readiness, &spec.readiness_probe),
+        (ProbeKind::Startup, spec.startup_probe()),
+        (ProbeKind::Liveness, spec.liveness_probe()),
+        (ProbeKind::Readiness, spec.readiness_probe()),
     ]
     .into_iter()
-    .filter_map(|(kind, probe)| Some(Prober::new(kind, probe.as_ref()?, spec)))
+    .filter_map(|(kind, probe)| Some(Prober::new(kind, probe.present()?, spec)))
     .collect()
 }

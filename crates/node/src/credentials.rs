@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use coracle_runtime::{Login, canonical_image_name};
+use coracle_api::typed::LocalObjectReference;
 use serde::Deserialize;
 
 use crate::context::Context;
@@ -159,7 +160,7 @@ fn glob_matches(glob: &str, part: &str) -> bool {
 
 /// The Secrets that a pod pulls with.
 pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
-    pod.spec().image_pull_secrets.iter().flatten().map(|secret| secret.name.as_str()).filter(|name| !name.is_empty())
+    pod.spec().image_pull_secrets().map(LocalObjectReference::name).filter(|name| !name.is_empty())
 }
 
 /// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.

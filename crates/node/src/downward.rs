@@ -1,13 +1,13 @@
 //! The downward API: a pod's own fields, as variables and as files.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_api::Quantity;
+use coracle_api::typed::{Container, Pod, ResourceFieldSelector, StringMap};
+use serde_json::Value;
 
 use crate::NodeConfig;
-use crate::pod_spec::{PodView, amount};
-use crate::typed::{Container, ResourceFieldSelector};
+use crate::pod_spec::{PodView, non_empty};
 
 /// The sources of the fields.
 #[derive(Clone, Copy, Debug)]
@@ -21,11 +21,11 @@ pub(crate) struct Downward<'a> {
 impl Downward<'_> {
     /// The value of a `fieldRef`.
     pub(crate) fn field(&self, path: &str) -> Result<String, String> {
-        let meta = &self.pod.value()["metadata"];
+        let meta = Pod(self.pod.value()).metadata();
         if let Some((map, key)) = subscript(path) {
             return match map {
-                "metadata.labels" => Ok(meta["labels"][key].as_str().unwrap_or_default().into()),
-                "metadata.annotations" => Ok(meta["annotations"][key].as_str().unwrap_or_default().into()),
+                "metadata.labels" => Ok(meta.labels().get(key).unwrap_or_default().into()),
+                "metadata.annotations" => Ok(meta.annotations().get(key).unwrap_or_default().into()),
                 _ => Err(format!("fieldPath {path:?} does not support subscript")),
             };
         }
@@ -33,9 +33,9 @@ impl Downward<'_> {
             "metadata.name" => Ok(self.pod.name().into()),
             "metadata.namespace" => Ok(self.pod.namespace().into()),
             "metadata.uid" => Ok(self.pod.uid.to_string()),
-            "metadata.labels" => Ok(map_lines(&meta["labels"])),
-            "metadata.annotations" => Ok(map_lines(&meta["annotations"])),
-            "spec.nodeName" => Ok(self.pod.spec().node_name.clone().unwrap_or_default()),
+            "metadata.labels" => Ok(map_lines(meta.labels())),
+            "metadata.annotations" => Ok(map_lines(meta.annotations())),
+            "spec.nodeName" => Ok(self.pod.spec().node_name().into()),
             "spec.serviceAccountName" => Ok(self.pod.service_account().into()),
             "status.hostIP" | "status.hostIPs" => Ok(self.config.address.to_string()),
             "status.podIP" | "status.podIPs" => Ok(self.address.map(|address| address.to_string()).unwrap_or_default()),
@@ -45,30 +45,38 @@ impl Downward<'_> {
 
     /// The value of a `resourceFieldRef`; `own` is the container that it stands in, if it stands in one.
     /// Where a container has no limit, its pod's limit or the node's allocatable amount stands for it.
-    pub(crate) fn resource(&self, field: &ResourceFieldSelector, own: Option<&Container>) -> Result<String, String> {
-        let named = field.container_name.as_deref().filter(|name| !name.is_empty());
+    pub(crate) fn resource(
+        &self,
+        field: ResourceFieldSelector<'_>,
+        own: Option<Container<'_>>,
+    ) -> Result<String, String> {
+        let named = non_empty(field.container_name());
         let container = match (named, own) {
             (None, Some(own)) => own,
             (name, _) => {
                 let name = name.unwrap_or_default();
-                let found = self.pod.containers().find(|(_, container)| container.name == name);
+                let found = self.pod.containers().find(|(_, container)| container.name() == name);
                 found.ok_or_else(|| format!("container {name} not found"))?.1
             }
         };
-        let divisor = field.divisor.as_ref().and_then(|divisor| divisor.0.parse::<Quantity>().ok());
-        let divisor = divisor.filter(|divisor| !divisor.is_zero()).unwrap_or(Quantity::from_units(1));
+        let divisor = field.divisor().filter(|divisor| !divisor.is_zero()).unwrap_or(Quantity::from_units(1));
         let (list, resource) = field
-            .resource
+            .resource()
             .split_once('.')
             .filter(|(list, _)| matches!(*list, "limits" | "requests"))
-            .ok_or_else(|| format!("unsupported container resource : {}", field.resource))?;
+            .ok_or_else(|| format!("unsupported container resource : {}", field.resource()))?;
         let fallback = match (list, resource) {
             ("limits", "cpu") => Quantity::from_millis(self.config.allocatable(resource) as i64),
             ("limits", "memory") => Quantity::from_units(self.config.allocatable(resource) as i64),
             _ => Quantity::ZERO,
         };
-        let of_pod = coracle_api::pod::quantity(&self.pod.value()["spec"]["resources"][list][resource]);
-        let value = amount(container, list, resource).or(of_pod.filter(|_| list == "limits")).unwrap_or(fallback);
+        let value = match list {
+            "limits" => {
+                container.resources().limits().get(resource).or(self.pod.spec().resources().limits().get(resource))
+            }
+            _ => container.resources().requests().get(resource),
+        };
+        let value = value.unwrap_or(fallback);
         let (value, divisor) =
             if resource == "cpu" { (value.millis(), divisor.millis()) } else { (value.units(), divisor.units()) };
         let divisor = divisor.max(1);
@@ -82,8 +90,7 @@ fn subscript(path: &str) -> Option<(&str, &str)> {
 }
 
 /// A map as the volume shows it: `key="value"` lines in key order.
-fn map_lines(map: &serde_json::Value) -> String {
-    let sorted: BTreeMap<_, _> = map.as_object().into_iter().flatten().collect();
-    let lines: Vec<String> = sorted.into_iter().map(|(key, value)| format!("{key}={value}")).collect();
+fn map_lines(map: StringMap<'_>) -> String {
+    let lines: Vec<String> = map.entries().map(|(key, value)| format!("{key}={}", Value::from(value))).collect();
     lines.join("\n")
 }

@@ -5,12 +5,12 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_api::typed::{Container, EnvVar, Service, ServicePort};
 use serde_json::Value;
 
 use crate::budget::Budget;
 use crate::downward::Downward;
 use crate::objects::{Data, Objects};
-use crate::typed::{Container, EnvVar};
 
 /// The bytes that a variable costs beside its name and value.
 const VARIABLE_BYTES: usize = 32;
@@ -26,25 +26,25 @@ pub(crate) struct Environment {
 
 impl Environment {
     /// Resolves a container's environment. The error is the message of `CreateContainerConfigError`.
-    pub(crate) fn resolve(container: &Container, objects: &Objects, downward: Downward<'_>) -> Result<Self, String> {
+    pub(crate) fn resolve(container: Container<'_>, objects: &Objects, downward: Downward<'_>) -> Result<Self, String> {
         let namespace = downward.pod.namespace();
-        let links = downward.pod.spec().enable_service_links.unwrap_or(true);
+        let links = downward.pod.spec().enable_service_links().unwrap_or(true);
         let budget = Budget::of_container(downward.pod.containers().count());
         let services = service_variables(objects, links.then_some(namespace), &budget)?;
         let mut environment = Self { pairs: Vec::new(), places: BTreeMap::new(), budget };
         environment.add_sources(container, objects, namespace)?;
         // `$(NAME)` in a value refers to a variable defined earlier: in `envFrom`, above it in `env`, or by a Service.
-        for variable in container.env.iter().flatten() {
-            let value = if variable.value_from.is_none() {
-                let lookup = |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
-                Some(expand(variable.value.as_deref().unwrap_or_default(), &environment.budget, lookup)?)
-            } else {
+        for variable in container.env() {
+            let value = if variable.value_from().exists() {
                 let value = value_from(variable, container, objects, downward)?;
                 environment.budget.spend(value.as_ref().map_or(0, String::len))?;
                 value
+            } else {
+                let lookup = |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
+                Some(expand(variable.value(), &environment.budget, lookup)?)
             };
             if let Some(value) = value {
-                environment.set(&variable.name, value);
+                environment.set(variable.name(), value);
             }
         }
         for (name, value) in services {
@@ -93,15 +93,15 @@ impl Environment {
         }
     }
 
-    fn add_sources(&mut self, container: &Container, objects: &Objects, namespace: &str) -> Result<(), String> {
-        for source in container.env_from.iter().flatten() {
-            let prefix = source.prefix.as_deref().unwrap_or_default();
-            let data = if let Some(reference) = &source.config_map_ref {
-                let found = objects.config_map(namespace, &reference.name);
-                present(found, reference.optional, || format!("configmap {:?} not found", reference.name))?
-            } else if let Some(reference) = &source.secret_ref {
-                let found = objects.secret(namespace, &reference.name);
-                present(found, reference.optional, || format!("secret {:?} not found", reference.name))?
+    fn add_sources(&mut self, container: Container<'_>, objects: &Objects, namespace: &str) -> Result<(), String> {
+        for source in container.env_from() {
+            let prefix = source.prefix();
+            let data = if let Some(reference) = source.config_map_ref().present() {
+                let found = objects.config_map(namespace, reference.name());
+                present(found, reference.optional(), || format!("configmap {:?} not found", reference.name()))?
+            } else if let Some(reference) = source.secret_ref().present() {
+                let found = objects.secret(namespace, reference.name());
+                present(found, reference.optional(), || format!("secret {:?} not found", reference.name()))?
             } else {
                 None
             };
@@ -124,34 +124,36 @@ fn present<T>(found: Option<T>, optional: Option<bool>, error: impl FnOnce() -> 
 }
 
 fn value_from(
-    variable: &EnvVar,
-    container: &Container,
+    variable: EnvVar<'_>,
+    container: Container<'_>,
     objects: &Objects,
     downward: Downward<'_>,
 ) -> Result<Option<String>, String> {
-    let Some(source) = &variable.value_from else { return Ok(None) };
+    let Some(source) = variable.value_from().present() else { return Ok(None) };
     let namespace = downward.pod.namespace();
     let pick = |data: Option<&Data>, key: &str| {
         data.and_then(|data| data.get(key)).map(|value| String::from_utf8_lossy(value).into_owned())
     };
-    if let Some(field) = &source.field_ref {
-        downward.field(&field.field_path).map(Some)
-    } else if let Some(field) = &source.resource_field_ref {
+    if let Some(field) = source.field_ref().present() {
+        downward.field(field.field_path()).map(Some)
+    } else if let Some(field) = source.resource_field_ref().present() {
         downward.resource(field, Some(container)).map(Some)
-    } else if let Some(reference) = &source.config_map_key_ref {
-        let (name, key) = (&reference.name, &reference.key);
+    } else if let Some(reference) = source.config_map_key_ref().present() {
+        let (name, key) = (reference.name(), reference.key());
         let data = objects.config_map(namespace, name);
-        let data = present(data, reference.optional, || format!("configmap {name:?} not found"))?;
-        present(pick(data, key), reference.optional, || {
+        let data = present(data, reference.optional(), || format!("configmap {name:?} not found"))?;
+        present(pick(data, key), reference.optional(), || {
             format!("couldn't find key {key} in ConfigMap {namespace}/{name}")
         })
-    } else if let Some(reference) = &source.secret_key_ref {
-        let (name, key) = (&reference.name, &reference.key);
+    } else if let Some(reference) = source.secret_key_ref().present() {
+        let (name, key) = (reference.name(), reference.key());
         let data = objects.secret(namespace, name);
-        let data = present(data, reference.optional, || format!("secret {name:?} not found"))?;
-        present(pick(data, key), reference.optional, || format!("couldn't find key {key} in Secret {namespace}/{name}"))
+        let data = present(data, reference.optional(), || format!("secret {name:?} not found"))?;
+        present(pick(data, key), reference.optional(), || {
+            format!("couldn't find key {key} in Secret {namespace}/{name}")
+        })
     } else {
-        Err(format!("the source of variable {} is not supported", variable.name))
+        Err(format!("the source of variable {} is not supported", variable.name()))
     }
 }
 
@@ -176,28 +178,27 @@ fn service_variables(
 }
 
 fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &Value) {
-    let address = service["spec"]["clusterIP"].as_str().unwrap_or_default();
-    let ports = service["spec"]["ports"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let Some(first) = ports.first().filter(|_| !matches!(address, "" | "None")) else { return };
+    let address = Service(service).spec().cluster_ip();
+    let ports = Service(service).spec().ports();
+    let Some(first) = ports.clone().next().filter(|_| !matches!(address, "" | "None")) else { return };
     let upper = |text: &str| text.to_uppercase().replace('-', "_");
     let name = upper(name);
-    let number = |port: &Value| port["port"].as_i64().unwrap_or_default();
-    let protocol = |port: &Value| port["protocol"].as_str().unwrap_or("TCP").to_owned();
-    let url = |port: &Value| {
+
+    let url = |port: ServicePort<'_>| {
         let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-        format!("{}://{host}:{}", protocol(port).to_lowercase(), number(port))
+        format!("{}://{host}:{}", port.protocol_or_tcp().to_lowercase(), port.port())
     };
     variables.insert(format!("{name}_SERVICE_HOST"), address.into());
-    variables.insert(format!("{name}_SERVICE_PORT"), number(first).to_string());
+    variables.insert(format!("{name}_SERVICE_PORT"), first.port().to_string());
     variables.insert(format!("{name}_PORT"), url(first));
     for port in ports {
-        if let Some(port_name) = port["name"].as_str().filter(|name| !name.is_empty()) {
-            variables.insert(format!("{name}_SERVICE_PORT_{}", upper(port_name)), number(port).to_string());
+        if !port.name().is_empty() {
+            variables.insert(format!("{name}_SERVICE_PORT_{}", upper(port.name())), port.port().to_string());
         }
-        let prefix = format!("{name}_PORT_{}_{}", number(port), protocol(port).to_uppercase());
+        let prefix = format!("{name}_PORT_{}_{}", port.port(), port.protocol_or_tcp().to_uppercase());
         variables.insert(prefix.clone(), url(port));
-        variables.insert(format!("{prefix}_PROTO"), protocol(port).to_lowercase());
-        variables.insert(format!("{prefix}_PORT"), number(port).to_string());
+        variables.insert(format!("{prefix}_PROTO"), port.protocol_or_tcp().to_lowercase());
+        variables.insert(format!("{prefix}_PORT"), port.port().to_string());
         variables.insert(format!("{prefix}_ADDR"), address.into());
     }
 }

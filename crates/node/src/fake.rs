@@ -10,6 +10,7 @@ mod resume;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_api::typed::Pod;
 use coracle_api::{Object, Uid};
 use coracle_base::Now;
 use coracle_runtime::{
@@ -184,8 +185,8 @@ impl FakeRuntime {
             return;
         }
         let value = pod.fields(ANNOTATIONS);
-        let pairs = value["metadata"]["annotations"].as_object().into_iter().flatten();
-        let annotations = pairs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
+        let pairs = Pod(&value).metadata().annotations().entries();
+        let annotations = pairs.map(|(name, value)| (name.into(), value.into())).collect();
         let Ok(load) = pretence::load(&annotations) else { return };
         self.has_had_load |= load.is_some();
         for (_, container) in self.containers.iter_mut().filter(|(id, _)| id.pod == *uid) {

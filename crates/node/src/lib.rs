@@ -34,7 +34,7 @@ mod security;
 mod size;
 mod status;
 mod storage;
-mod typed;
+
 mod volume;
 
 pub use agent::NodeAgent;

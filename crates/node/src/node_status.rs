@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::resources::NODES;
+use coracle_api::typed::{Condition, Node, READY};
 use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::RuntimeKind;
@@ -226,7 +227,7 @@ impl NodeReport {
         for (.., [.., reason]) in self.pressures().filter(|(kind, status, _)| was(kind) != Some(status)) {
             say(reason);
         }
-        match (was("Ready") == Some("True"), ready) {
+        match (was(READY) == Some("True"), ready) {
             (false, true) => say("NodeReady"),
             (true, false) => say("NodeNotReady"),
             _ => {}
@@ -251,21 +252,17 @@ impl NodeReport {
     }
 
     fn observe(&mut self, node: &Value) {
-        let conditions = node["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-        self.observed = conditions
-            .iter()
-            .filter_map(|condition| {
-                let since = Timestamp::parse(condition["lastTransitionTime"].as_str()?).ok()?;
-                Some((condition["type"].as_str()?.to_owned(), (condition["status"].as_str()?.to_owned(), since)))
-            })
-            .collect();
+        let status = Node(node).status();
+        let observed =
+            |one: Condition<'_>| Some((one.r#type().into(), (one.status().into(), one.last_transition_time()?)));
+        self.observed = status.conditions().filter_map(observed).collect();
         // After a silence, the node lifecycle controller overwrites the conditions with `Unknown`.
         let is = |kind: &str, status: &str| self.observed.get(kind).is_some_and(|(known, _)| known == status);
         let ready = self.acknowledged == Some(true);
-        let same = is("Ready", if ready { "True" } else { "False" });
+        let same = is(READY, if ready { "True" } else { "False" });
         let unhealthy = |unhealthy| is(CONTAINER_RUNTIME_UNHEALTHY, if unhealthy { "True" } else { "False" });
         let runtimes = self.runtimes.is_empty() || unhealthy(self.runtimes.values().any(Result::is_err));
-        let (capacity, allocatable) = (&node["status"]["capacity"], &node["status"]["allocatable"]);
+        let (capacity, allocatable) = (status.capacity().json(), status.allocatable().json());
         let names = [capacity, allocatable].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
         let differing = names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
         self.advertised = differing.map(|name| (name.clone(), capacity[name].clone())).collect();
@@ -279,7 +276,7 @@ impl NodeReport {
     pub(crate) fn answered(&mut self, purpose: &Purpose, response: &Response, context: &Context<'_>) {
         let Some(sent) = self.in_flight.take() else { return };
         let node = response.value();
-        let revision = node["metadata"]["resourceVersion"].as_str().and_then(Revision::parse).unwrap_or_default();
+        let revision = Revision::parse(Node(&node).metadata().resource_version()).unwrap_or_default();
         // The watch may already have delivered another writer's later write, which then counts.
         let newest = revision >= self.revision;
         self.revision = self.revision.max(revision);
@@ -401,10 +398,10 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         conditions.push(condition(CONTAINER_RUNTIME_UNHEALTHY, status, reason, &message));
     }
     conditions.push(if ready {
-        condition("Ready", "True", "KubeletReady", "kubelet is posting ready status")
+        condition(READY, "True", "KubeletReady", "kubelet is posting ready status")
     } else {
         let message = "[container runtime status check may not have completed yet]";
-        condition("Ready", "False", "KubeletNotReady", message)
+        condition(READY, "False", "KubeletNotReady", message)
     });
     json!({
         "capacity": capacity,

@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::resources::{
     CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RUNTIME_CLASSES, SECRETS, SERVICES,
 };
+use coracle_api::typed::{AnyObject, ConfigMap, Secret, StringMap};
 use coracle_api::{Attributes, Fields, GroupResource, Object, ObjectKey, Revision};
 use serde_json::Value;
 
 use crate::ObjectCheckpoint;
+use crate::pod_spec::non_empty;
 
 /// The fields of a Service that become variables of containers.
 const LINKED: Fields = Fields::Only(&[("spec", Fields::Only(&[("clusterIP", Fields::All), ("ports", Fields::All)]))]);
@@ -61,24 +64,22 @@ impl Objects {
         let known = self.by_key.get(&ObjectKey::new(CONFIG_MAPS, namespace, name))?;
         Some(known.data.get_or_init(|| {
             let object = known.object.value(None);
-            let mut data: Data = entries(&object["data"]).map(|(k, v)| (k, Bytes::from(v.to_owned()))).collect();
-            data.extend(entries(&object["binaryData"]).filter_map(|(k, v)| Some((k, decode(v)?))));
-            data
+            let texts =
+                ConfigMap(&object).data().entries().map(|(key, text)| (key.into(), Bytes::from(text.to_owned())));
+            texts.chain(decoded(ConfigMap(&object).binary_data())).collect()
         }))
     }
 
     /// The data of a Secret, decoded.
     pub(crate) fn secret(&self, namespace: &str, name: &str) -> Option<&Data> {
         let known = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?;
-        Some(known.data.get_or_init(|| {
-            entries(&known.object.value(None)["data"]).filter_map(|(k, v)| Some((k, decode(v)?))).collect()
-        }))
+        Some(known.data.get_or_init(|| decoded(Secret(&known.object.value(None)).data()).collect()))
     }
 
     /// The type and the data of a Secret, decoded.
     pub(crate) fn secret_of_type(&self, namespace: &str, name: &str) -> Option<(String, &Data)> {
         let object = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?.object.value(None);
-        let kind = object["type"].as_str().unwrap_or("Opaque").to_owned();
+        let kind = non_empty(Secret(&object).r#type()).unwrap_or("Opaque").to_owned();
         Some((kind, self.secret(namespace, name)?))
     }
 
@@ -120,9 +121,9 @@ impl Objects {
 
     /// Takes an object of a checkpoint, unless it is known already.
     pub(crate) fn restore(&mut self, checkpoint: ObjectCheckpoint) {
-        let text = |name: &str| checkpoint.object["metadata"][name].as_str().unwrap_or_default().to_owned();
-        let key = ObjectKey::new(checkpoint.resource.clone(), &text("namespace"), &text("name"));
-        let revision = checkpoint.object["metadata"]["resourceVersion"].as_str().and_then(Revision::parse);
+        let metadata = AnyObject(&checkpoint.object).metadata();
+        let key = ObjectKey::new(checkpoint.resource.clone(), metadata.namespace(), metadata.name());
+        let revision = Revision::parse(metadata.resource_version());
         let object =
             Object::new(key, revision.unwrap_or_default(), Arc::unwrap_or_clone(checkpoint.object), Attributes::new());
         self.insert(Arc::new(object));
@@ -136,10 +137,7 @@ impl Objects {
     }
 }
 
-fn entries(map: &Value) -> impl Iterator<Item = (String, &str)> {
-    map.as_object().into_iter().flatten().filter_map(|(key, value)| Some((key.clone(), value.as_str()?)))
-}
-
-fn decode(text: &str) -> Option<Bytes> {
-    base64::engine::general_purpose::STANDARD.decode(text).ok().map(Bytes::from)
+/// The entries of a map whose values are in base64.
+fn decoded(map: StringMap<'_>) -> impl Iterator<Item = (String, Bytes)> {
+    map.entries().filter_map(|(key, text)| Some((key.into(), STANDARD.decode(text).ok()?.into())))
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::events::EventType;
+use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Timestamp};
 use coracle_runtime::{
@@ -25,7 +26,7 @@ use coracle_runtime::{
 use crate::admission::Rejection;
 use crate::container::{Container, Spec, Step as ContainerStep, StopReason, from_status};
 use crate::context::Context;
-use crate::pod_spec::{PodView, Role, seconds, value_of};
+use crate::pod_spec::{PodView, Role, value_of};
 use crate::reasons;
 use crate::{ContainerCheckpoint, PodCheckpoint, storage, volume};
 
@@ -120,11 +121,8 @@ impl PodWorker {
             Some(kept) => resize.hold_back(pod, &value_of(&kept.pod)),
             None => pod,
         };
-        let status = &pod.value()["status"];
-        let started_at = kept.as_ref().map(|kept| kept.started_at).or_else(|| {
-            let text = status["startTime"].as_str()?;
-            Timestamp::parse(text).ok()
-        });
+        let status = pod.status();
+        let started_at = kept.as_ref().map(|kept| kept.started_at).or(status.start_time());
         let crash_loop_max = context.shared.config.crash_loop_max;
         let containers =
             pod.containers().map(|(role, spec)| Container::new(role, spec, &pod, crash_loop_max)).collect();
@@ -142,7 +140,7 @@ impl PodWorker {
             containers,
             references: volume::references(&pod).into_iter().collect(),
             has_storage_limits: storage::has_limits(&pod),
-            has_readiness_gates: pod.spec().readiness_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
+            has_readiness_gates: !pod.spec().readiness_gates().is_empty(),
             objects_changed: false,
             initialized: false,
             started_at: started_at.unwrap_or(context.now.wall),
@@ -175,7 +173,7 @@ impl PodWorker {
 
     /// Whether it is new here, so that the node may still refuse it.
     pub(crate) fn is_new(&self) -> bool {
-        let begun = self.pod.value()["status"]["startTime"].is_string();
+        let begun = self.pod.status().start_time().is_some();
         !begun && !self.deleting && self.step == Step::Preparing && self.sandbox == Sandbox::None
     }
 
@@ -191,8 +189,8 @@ impl PodWorker {
         context: &mut Context<'_>,
     ) {
         let pod = Arc::clone(&self.pod);
-        let status = &pod.value()["status"];
-        let told = status["podIP"].as_str().and_then(|text| text.parse().ok());
+        let status = pod.status();
+        let told = status.pod_ip().parse().ok();
         if let Some(kept) = &kept {
             self.tokens = Tokens::restore(kept.tokens.clone(), context.now);
         }
@@ -311,8 +309,8 @@ impl PodWorker {
         if self.has_readiness_gates || !self.is_steady() {
             return false;
         }
-        let Some((pod, status)) = self.pod.with_status_of(object) else { return false };
-        self.report.compare(pod.revision, &status);
+        let Some((pod, outline)) = self.pod.with_status_of(object) else { return false };
+        self.report.compare(pod.revision, Pod(&outline).status());
         self.pod = Arc::new(pod);
         self.report.is_current()
     }
@@ -324,7 +322,7 @@ impl PodWorker {
         // A variable from an annotation may complete a `subPathExpr`.
         let is_held = self.containers.iter().any(|container| container.step == ContainerStep::ConfigError);
         self.objects_changed |= (is_held || volume::shows_pod(&pod)) && !pod.is_told_as(&before);
-        self.report.compare(pod.revision, &pod.value()["status"]);
+        self.report.compare(pod.revision, pod.status());
         let crash_loop_max = context.shared.config.crash_loop_max;
         for (role, spec) in pod.containers().skip(self.containers.len()) {
             let mut container = Container::new(role, spec, &pod, crash_loop_max);
@@ -333,12 +331,12 @@ impl PodWorker {
         }
         let Some(address) = self.address else {
             for ((_, spec), container) in pod.containers().zip(&mut self.containers) {
-                container.spec = Spec::new(spec.clone());
+                container.spec = Spec::new(spec);
             }
             return self.note_deletion(context);
         };
         for ((_, spec), container) in pod.containers().zip(&mut self.containers) {
-            if spec.name == container.spec.name && spec.image != container.spec.image {
+            if spec.name() == container.name() && spec.image() != container.image() {
                 container.change_image(spec, &pod, address, context);
             }
         }
@@ -346,7 +344,7 @@ impl PodWorker {
     }
 
     fn note_deletion(&mut self, context: &mut Context<'_>) {
-        if self.pod.metadata().deletion_timestamp.is_some() {
+        if self.pod.object.is_terminating() {
             self.deleting = true;
             self.begin_stop(self.pod.deletion_grace(), context);
         }
@@ -488,7 +486,7 @@ impl PodWorker {
     }
 
     fn active_deadline(&self) -> Option<Timestamp> {
-        Some(self.started_at + seconds(self.pod.spec().active_deadline_seconds?))
+        Some(self.started_at + seconds(self.pod.spec().active_deadline_seconds()?))
     }
 
     fn check_active_deadline(&mut self, context: &mut Context<'_>) {

@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use coracle_api::typed::{Container, HTTPGetAction, Probe, seconds};
 use coracle_base::Instant;
 use coracle_runtime::{ProbeAction, ProbeId, ProbeResult};
+use serde_json::Value;
 
-use crate::pod_spec::seconds;
-use crate::typed::{Container, HttpGetAction, IntOrString, Probe};
+use crate::pod_spec::non_empty;
 
 /// Which of a container's probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,18 +57,17 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    pub(crate) fn new(kind: ProbeKind, probe: &Probe, container: &Container) -> Self {
-        let number = |number: Option<i32>, default: u32| number.and_then(|n| u32::try_from(n).ok()).unwrap_or(default);
-        let at_least_one = |n: Option<i32>, default: u32| number(n, default).max(1);
+    pub(crate) fn new(kind: ProbeKind, probe: Probe<'_>, container: Container<'_>) -> Self {
+        let positive = |number: i64, default: u32| u32::try_from(number).ok().filter(|n| *n > 0).unwrap_or(default);
         Self {
             kind,
             action: action(probe, container),
-            timeout: Duration::from_secs(at_least_one(probe.timeout_seconds, 1).into()),
-            grace: probe.termination_grace_period_seconds.map(seconds),
-            initial_delay: Duration::from_secs(number(probe.initial_delay_seconds, 0).into()),
-            period: Duration::from_secs(at_least_one(probe.period_seconds, 10).into()),
-            success_threshold: at_least_one(probe.success_threshold, 1),
-            failure_threshold: at_least_one(probe.failure_threshold, 3),
+            timeout: Duration::from_secs(positive(probe.timeout_seconds(), 1).into()),
+            grace: probe.termination_grace_period_seconds().map(seconds),
+            initial_delay: Duration::from_secs(positive(probe.initial_delay_seconds(), 0).into()),
+            period: Duration::from_secs(positive(probe.period_seconds(), 10).into()),
+            success_threshold: positive(probe.success_threshold(), 1),
+            failure_threshold: positive(probe.failure_threshold(), 3),
             earliest: None,
             next: None,
             in_flight: None,
@@ -135,48 +135,44 @@ impl Prober {
 }
 
 /// A port by number or by name.
-fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
-    let number = match port {
-        IntOrString::Int(number) => i64::from(*number),
-        IntOrString::String(name) => {
-            let ports = container.ports.iter().flatten();
-            let named = ports.clone().find(|port| port.name.as_deref() == Some(name)).map(|port| port.container_port);
-            match named {
-                Some(number) => i64::from(number),
-                None => {
-                    name.parse().map_err(|_| format!("couldn't find port: {name} in container {}", container.name))?
-                }
+fn port(port: &Value, container: Container<'_>) -> Result<u16, String> {
+    let number = match port.as_str() {
+        None => port.as_i64().unwrap_or(0),
+        Some(name) => match container.ports().find(|port| port.name() == name) {
+            Some(named) => named.container_port(),
+            None => {
+                name.parse().map_err(|_| format!("couldn't find port: {name} in container {}", container.name()))?
             }
-        }
+        },
     };
     u16::try_from(number).ok().filter(|port| *port > 0).ok_or_else(|| format!("invalid port number: {number}"))
 }
 
 /// An HTTP request of a probe or a hook.
-pub(crate) fn http(get: &HttpGetAction, container: &Container) -> Result<ProbeAction, String> {
-    let headers = get.http_headers.iter().flatten().map(|header| (header.name.clone(), header.value.clone()));
-    let path = get.path.as_deref().unwrap_or_default();
+pub(crate) fn http(get: HTTPGetAction<'_>, container: Container<'_>) -> Result<ProbeAction, String> {
+    let headers = get.http_headers().map(|header| (header.name().into(), header.value().into()));
+    let path = get.path();
     Ok(ProbeAction::Http {
-        host: get.host.clone().filter(|host| !host.is_empty()),
-        port: port(&get.port, container)?,
+        host: non_empty(get.host()).map(str::to_owned),
+        port: port(get.port(), container)?,
         path: if path.starts_with('/') { path.into() } else { format!("/{path}") },
-        https: get.scheme.as_deref() == Some("HTTPS"),
+        https: get.scheme() == "HTTPS",
         headers: headers.collect(),
     })
 }
 
-fn action(probe: &Probe, container: &Container) -> Result<ProbeAction, String> {
-    if let Some(get) = &probe.http_get {
+fn action(probe: Probe<'_>, container: Container<'_>) -> Result<ProbeAction, String> {
+    if let Some(get) = probe.http_get().present() {
         http(get, container)
-    } else if let Some(socket) = &probe.tcp_socket {
-        let host = socket.host.clone().filter(|host| !host.is_empty());
-        Ok(ProbeAction::Tcp { host, port: port(&socket.port, container)? })
-    } else if let Some(grpc) = &probe.grpc {
-        let number = u16::try_from(grpc.port).map_err(|_| format!("invalid port number: {}", grpc.port))?;
-        Ok(ProbeAction::Grpc { port: number, service: grpc.service.clone().unwrap_or_default() })
-    } else if let Some(exec) = &probe.exec {
-        Ok(ProbeAction::Exec { command: exec.command.clone().unwrap_or_default() })
+    } else if let Some(socket) = probe.tcp_socket().present() {
+        let host = non_empty(socket.host()).map(str::to_owned);
+        Ok(ProbeAction::Tcp { host, port: port(socket.port(), container)? })
+    } else if let Some(grpc) = probe.grpc().present() {
+        let number = u16::try_from(grpc.port()).map_err(|_| format!("invalid port number: {}", grpc.port()))?;
+        Ok(ProbeAction::Grpc { port: number, service: grpc.service().unwrap_or_default().into() })
+    } else if let Some(exec) = probe.exec().present() {
+        Ok(ProbeAction::Exec { command: exec.command().map(str::to_owned).collect() })
     } else {
-        Err(format!("missing probe handler for container {}", container.name))
+        Err(format!("missing probe handler for container {}", container.name()))
     }
 }

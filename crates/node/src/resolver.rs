@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use coracle_runtime::{HostAlias, Resolver};
-use serde_json::Value;
+use coracle_api::typed;
 
 use crate::NodeConfig;
 use crate::pod_spec::PodView;
@@ -16,22 +16,22 @@ const SEARCHES_MAX: usize = 32;
 
 /// The resolver of a pod.
 pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
-    let spec = &pod.value()["spec"];
-    let on_host = spec["hostNetwork"] == true;
-    let mut resolver = match spec["dnsPolicy"].as_str() {
-        Some("None") => Resolver::default(),
-        Some("Default") => config.resolver.clone(),
-        Some("ClusterFirstWithHostNet") => cluster(pod, config),
+    let spec = pod.spec();
+    let on_host = spec.host_network();
+    let mut resolver = match spec.dns_policy() {
+        "None" => Resolver::default(),
+        "Default" => config.resolver.clone(),
+        "ClusterFirstWithHostNet" => cluster(pod, config),
         _ if on_host => config.resolver.clone(),
         _ => cluster(pod, config),
     };
-    let own = &spec["dnsConfig"];
-    resolver.nameservers.extend(texts(&own["nameservers"]));
-    resolver.searches.extend(texts(&own["searches"]));
-    for option in own["options"].as_array().into_iter().flatten() {
-        let name = option["name"].as_str().unwrap_or_default();
+    let own = spec.dns_config();
+    resolver.nameservers.extend(own.nameservers().map(str::to_owned));
+    resolver.searches.extend(own.searches().map(str::to_owned));
+    for option in own.options() {
+        let name = option.name();
         resolver.options.retain(|known| known.split(':').next() != Some(name));
-        resolver.options.push(match option["value"].as_str().filter(|value| !value.is_empty()) {
+        resolver.options.push(match option.value().filter(|value| !value.is_empty()) {
             Some(value) => format!("{name}:{value}"),
             None => name.to_owned(),
         });
@@ -60,15 +60,11 @@ fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
 
 /// The pod's `hostAliases`; an invalid address is left out (the API server has refused it).
 pub(crate) fn host_aliases(pod: &PodView) -> Vec<HostAlias> {
-    let aliases = pod.value()["spec"]["hostAliases"].as_array().into_iter().flatten();
-    let alias = |alias: &Value| {
-        Some(HostAlias { address: alias["ip"].as_str()?.parse().ok()?, names: texts(&alias["hostnames"]).collect() })
+    let aliases = pod.spec().host_aliases();
+    let alias = |alias: typed::HostAlias<'_>| {
+        Some(HostAlias { address: alias.ip().parse().ok()?, names: alias.hostnames().map(str::to_owned).collect() })
     };
     aliases.filter_map(alias).collect()
-}
-
-fn texts(value: &Value) -> impl Iterator<Item = String> + use<'_> {
-    value.as_array().into_iter().flatten().filter_map(|text| text.as_str().map(str::to_owned))
 }
 
 fn dedup(list: &mut Vec<String>) {
@@ -78,7 +74,7 @@ fn dedup(list: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

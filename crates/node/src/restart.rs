@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use coracle_api::pod::{RestartAction, restart_action};
+use coracle_api::typed::Container;
 use coracle_base::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -125,9 +126,9 @@ pub(crate) struct RestartRules {
 }
 
 impl RestartRules {
-    /// The rules of a container (as JSON) whose policy is `policy` where it has none of its own.
-    pub(crate) fn of(container: &Value, policy: RestartPolicy) -> Self {
-        Self { policy, rules: container["restartPolicyRules"].clone() }
+    /// The rules of a container whose policy is `policy` where it has none of its own.
+    pub(crate) fn of(container: Container<'_>, policy: RestartPolicy) -> Self {
+        Self { policy, rules: container.restart_policy_rules().json().into() }
     }
 
     /// Whether this exit code restarts all containers of the pod.
@@ -199,11 +200,11 @@ mod tests {
     fn rules_on_exit_codes_come_before_the_policy() {
         let container = serde_json::json!({"restartPolicyRules": [
             {"action": "Restart", "exitCodes": {"operator": "In", "values": [42, 43]}}]});
-        let rules = RestartRules::of(&container, RestartPolicy::Never);
+        let rules = RestartRules::of(Container(&container), RestartPolicy::Never);
         assert!(rules.restarts(42, false) && !rules.restarts(1, false) && !rules.restarts(137, true));
         let others = serde_json::json!({"restartPolicyRules": [
             {"action": "Restart", "exitCodes": {"operator": "NotIn", "values": [0, 3]}}]});
-        let rules = RestartRules::of(&others, RestartPolicy::Never);
+        let rules = RestartRules::of(Container(&others), RestartPolicy::Never);
         assert!(rules.restarts(1, false) && !rules.restarts(3, false) && !rules.restarts(0, false));
     }
 

@@ -3,44 +3,45 @@
 //! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
 
 use coracle_runtime::{Profile, Security};
-use serde_json::Value;
+use coracle_api::typed::{self, Container, SELinuxOptions};
 
 use crate::pod_spec::PodView;
 
-/// The rights of a container of a pod, both as JSON; `image_user` is its image's user (empty: root).
+/// The rights of a container of a pod; `image_user` is its image's user (empty: root).
 ///
 /// # Errors
 ///
 /// The message of `CreateContainerConfigError`, when it would run as root and must not.
-pub(crate) fn of(pod: &PodView, container: &Value, image_user: &str) -> Result<Security, String> {
-    let (of_pod, own) = (&pod.value()["spec"]["securityContext"], &container["securityContext"]);
-    let either = |name: &str| if own[name].is_null() { &of_pod[name] } else { &own[name] };
-    let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    let user = number(either("runAsUser"));
-    if either("runAsNonRoot") == true {
+pub(crate) fn of(pod: &PodView, container: Container<'_>, image_user: &str) -> Result<Security, String> {
+    let (of_pod, own) = (pod.spec().security_context(), container.security_context());
+    let id = |number: i64| u32::try_from(number).ok();
+    let user = own.run_as_user().or(of_pod.run_as_user()).and_then(id);
+    if own.run_as_non_root().or(of_pod.run_as_non_root()) == Some(true) {
         must_not_be_root(pod, container, user, image_user)?;
     }
-    let mut groups: Vec<u32> =
-        of_pod["supplementalGroups"].as_array().into_iter().flatten().filter_map(number).collect();
-    groups.extend(number(&of_pod["fsGroup"]));
     Ok(Security {
         user,
-        group: number(either("runAsGroup")),
-        groups,
-        privileged: own["privileged"] == true,
-        added_capabilities: texts(&own["capabilities"]["add"]),
-        dropped_capabilities: texts(&own["capabilities"]["drop"]),
-        no_new_privileges: own["allowPrivilegeEscalation"] == false,
-        read_only_root: own["readOnlyRootFilesystem"] == true,
-        seccomp: profile(either("seccompProfile")),
-        app_armor: profile(either("appArmorProfile")),
-        se_linux: labels(either("seLinuxOptions")),
-        unmasked: own["procMount"] == "Unmasked",
+        group: own.run_as_group().or(of_pod.run_as_group()).and_then(id),
+        groups: of_pod.supplemental_groups().chain(of_pod.fs_group()).filter_map(id).collect(),
+        privileged: own.privileged() == Some(true),
+        added_capabilities: own.capabilities().add().map(str::to_owned).collect(),
+        dropped_capabilities: own.capabilities().drop().map(str::to_owned).collect(),
+        no_new_privileges: own.allow_privilege_escalation() == Some(false),
+        read_only_root: own.read_only_root_filesystem() == Some(true),
+        seccomp: profile(own.seccomp_profile().present().unwrap_or(of_pod.seccomp_profile())),
+        app_armor: profile(own.app_armor_profile().present().unwrap_or(of_pod.app_armor_profile())),
+        se_linux: labels(own.se_linux_options().present().unwrap_or(of_pod.se_linux_options())),
+        unmasked: own.proc_mount() == Some("Unmasked"),
     })
 }
 
-fn must_not_be_root(pod: &PodView, container: &Value, user: Option<u32>, image_user: &str) -> Result<(), String> {
-    let name = container["name"].as_str().unwrap_or_default();
+fn must_not_be_root(
+    pod: &PodView,
+    container: Container<'_>,
+    user: Option<u32>,
+    image_user: &str,
+) -> Result<(), String> {
+    let name = container.name();
     let place = format!("(pod: {:?}, container: {name})", pod.full_name());
     if let Some(user) = user {
         return if user == 0 { Err(format!("container's runAsUser breaks non-root policy {place}")) } else { Ok(()) };
@@ -58,21 +59,18 @@ fn must_not_be_root(pod: &PodView, container: &Value, user: Option<u32>, image_u
     }
 }
 
-fn profile(value: &Value) -> Profile {
-    match value["type"].as_str() {
-        Some("Unconfined") => Profile::Unconfined,
-        Some("Localhost") => Profile::Localhost(value["localhostProfile"].as_str().unwrap_or_default().to_owned()),
+fn profile(profile: typed::Profile<'_>) -> Profile {
+    match profile.r#type() {
+        "Unconfined" => Profile::Unconfined,
+        "Localhost" => Profile::Localhost(profile.localhost_profile().unwrap_or_default().to_owned()),
         _ => Profile::RuntimeDefault,
     }
 }
 
-fn labels(options: &Value) -> Vec<String> {
-    let given = ["user", "role", "type", "level"].into_iter().filter_map(|name| Some((name, options[name].as_str()?)));
-    given.filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}:{value}")).collect()
-}
-
-fn texts(value: &Value) -> Vec<String> {
-    value.as_array().into_iter().flatten().filter_map(|text| text.as_str().map(str::to_owned)).collect()
+fn labels(options: SELinuxOptions<'_>) -> Vec<String> {
+    let given =
+        [("user", options.user()), ("role", options.role()), ("type", options.r#type()), ("level", options.level())];
+    given.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}:{value}")).collect()
 }
 
 /// `oom_score_adj` of a container: a container without requests is killed first, and a guaranteed one last.
@@ -89,7 +87,7 @@ pub(crate) fn oom_score_adjust(pod: &PodView, memory_request: u64, node_memory: 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -97,7 +95,7 @@ mod tests {
         let value = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
             "spec": {"securityContext": pod, "containers": []}});
         let pod = PodView::of_value(value).unwrap();
-        of(&pod, &json!({"name": "c", "securityContext": container}), image_user)
+        of(&pod, Container(&json!({"name": "c", "securityContext": container})), image_user)
     }
 
     #[test]

@@ -3,8 +3,9 @@
 //! Source: <https://kubernetes.io/docs/tasks/configure-pod-container/assign-pod-level-resources/>.
 
 use coracle_api::Quantity;
-use coracle_api::pod::quantity;
 use coracle_runtime::{Limits, SharedLimits};
+use coracle_api::typed::{ResourceList, ResourceRequirements};
+
 use serde_json::Value;
 
 use crate::pod_spec::{PodView, Role};
@@ -18,21 +19,23 @@ pub(crate) struct Size {
 }
 
 impl Size {
-    /// Reads a container and its pod's spec, or the statuses of both.
-    pub(crate) fn of(container: &Value, pod: &Value) -> Self {
-        Self { own: container["resources"].clone(), pod: pod["resources"].clone() }
+    /// Copies the resources of a container and of its pod's spec, or those of the statuses of both.
+    pub(crate) fn of(own: ResourceRequirements<'_>, pod: ResourceRequirements<'_>) -> Self {
+        Self { own: own.json().clone(), pod: pod.json().clone() }
     }
 
     /// The request and the limit of one resource. A container without a limit has its pod's.
     pub(crate) fn range(&self, resource: &str) -> (Option<u64>, Option<u64>) {
         let limit = limit(&self.own, resource).or_else(|| limit(&self.pod, resource));
-        (number(&self.own["requests"], resource), limit)
+        (number(ResourceRequirements(&self.own).requests(), resource), limit)
     }
 
     pub(crate) fn limits(&self, pod: &PodView, config: &NodeConfig) -> Limits {
         let ((cpu_request, cpu_millis), (memory_request, memory)) = (self.range("cpu"), self.range("memory"));
         let together = pod.containers().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar)).count().max(1);
-        let share = |resource| number(&self.pod["requests"], resource).map(|whole| whole / together as u64);
+        let share = |resource| {
+            number(ResourceRequirements(&self.pod).requests(), resource).map(|whole| whole / together as u64)
+        };
         let memory_request = memory_request.or_else(|| share("memory")).unwrap_or(0);
         // A lone container's own limits are those of its pod, which spares the runtime a second account.
         let shared = |resource| limit(&self.pod, resource).filter(|_| together > 1);
@@ -41,8 +44,8 @@ impl Size {
             memory_request,
             cpu_millis,
             cpu_weight: cpu_request.or_else(|| share("cpu")).or(cpu_millis).unwrap_or(0),
-            fuel: number(&self.own["limits"], "coracle.dev/fuel"),
-            fuel_per_second: number(&self.own["limits"], "coracle.dev/fuel-per-second"),
+            fuel: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel"),
+            fuel_per_second: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel-per-second"),
             oom_score_adjust: security::oom_score_adjust(pod, memory_request, config.capacity.memory),
             processes: config.processes_max,
             shared: SharedLimits { memory: shared("memory"), cpu_millis: shared("cpu") },
@@ -52,11 +55,11 @@ impl Size {
 
 /// A limit of zero is none, as in Kubernetes.
 fn limit(resources: &Value, resource: &str) -> Option<u64> {
-    number(&resources["limits"], resource).filter(|limit| *limit > 0)
+    number(ResourceRequirements(resources).limits(), resource).filter(|limit| *limit > 0)
 }
 
-fn number(list: &Value, resource: &str) -> Option<u64> {
-    u64::try_from(count(resource, quantity(&list[resource])?)).ok()
+fn number(list: ResourceList<'_>, resource: &str) -> Option<u64> {
+    u64::try_from(count(resource, list.get(resource)?)).ok()
 }
 
 /// Thousandths for `cpu`, else whole units.

@@ -3,6 +3,7 @@
 //! Source of the rules: the kubelet's `getPhase` and `convertToAPIContainerStatuses`, and
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>.
 
+use coracle_api::typed::{PodStatus, READY, VolumeMount};
 use coracle_base::Timestamp;
 use coracle_runtime::RuntimeKind;
 use serde_json::{Map, Value, json};
@@ -14,7 +15,6 @@ use crate::pod_spec::{PodView, Role};
 use crate::pod_worker::Verdict;
 use crate::reasons;
 use crate::restart::Termination;
-use crate::typed::VolumeMount;
 
 const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
@@ -111,11 +111,11 @@ impl StatusParts<'_> {
             set("reason", json!(verdict.reason));
             set("message", json!(verdict.message));
         }
-        let whole = &self.pod.value()["spec"]["resources"];
-        if whole.is_object() {
+        let whole = self.pod.spec().resources();
+        if whole.exists() {
             let applied = self.containers.iter().find_map(Container::applied);
-            set("resources", applied.map_or(whole, |size| &size.pod).clone());
-            set("allocatedResources", whole["requests"].clone());
+            set("resources", applied.map_or(whole.json(), |size| &size.pod).clone());
+            set("allocatedResources", whole.requests().json().clone());
         }
         set("conditions", conditions.iter().map(|condition| condition.value(generation)).collect());
         let list = |roles: &[Role]| -> Vec<Value> {
@@ -183,7 +183,7 @@ impl StatusParts<'_> {
             self.restarting.is_some() || conditions.iter().any(|condition| condition.kind == ALL_RESTARTING);
         let mut set = |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
             let before = conditions.iter_mut().find(|condition| condition.kind == kind);
-            let is_readiness = holds && matches!(kind, "Ready" | "ContainersReady");
+            let is_readiness = holds && matches!(kind, READY | "ContainersReady");
             let paused = |since| is_readiness && self.restarted_between(since, now);
             let same = before.as_ref().filter(|before| before.holds == holds && !paused(before.since));
             let since = same.map_or(now, |before| before.since);
@@ -196,7 +196,7 @@ impl StatusParts<'_> {
         };
         set("PodReadyToStartContainers", holds.clone(), self.sandboxed);
         set("Initialized", initialized.clone(), initialized.0.is_empty());
-        set("Ready", ready.clone(), ready.0.is_empty());
+        set(READY, ready.clone(), ready.0.is_empty());
         set("ContainersReady", containers_ready.clone(), containers_ready.0.is_empty());
         set("PodScheduled", holds.clone(), true);
         if let Some(why) = pending {
@@ -227,15 +227,14 @@ impl StatusParts<'_> {
 
     /// `Ready` waits for the conditions of `spec.readinessGates`, which others set.
     fn readiness_gates(&self) -> (&'static str, String) {
-        let conditions = self.pod.value()["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
         let mut missing = Vec::new();
-        for gate in self.pod.spec().readiness_gates.iter().flatten() {
-            let kind = &gate.condition_type;
-            match conditions.iter().find(|condition| condition["type"] == **kind) {
+        for gate in self.pod.spec().readiness_gates() {
+            let kind = gate.condition_type();
+            match self.pod.status().conditions().of_type(kind).present() {
                 None => missing.push(format!("corresponding condition of pod readiness gate {kind:?} does not exist.")),
-                Some(condition) if condition["status"] != "True" => missing.push(format!(
+                Some(condition) if !condition.is_true() => missing.push(format!(
                     "the status of pod readiness gate {kind:?} is not \"True\", but {}",
-                    condition["status"].as_str().unwrap_or_default()
+                    condition.status()
                 )),
                 Some(_) => {}
             }
@@ -267,13 +266,13 @@ impl StatusParts<'_> {
         if let Some(last) = last.as_ref().or(container.last.as_ref()) {
             status["lastState"] = self.terminated(container, last);
         }
-        if let Some(resources) = &container.spec.resources {
-            status["resources"] = container.applied().map_or_else(|| json!(resources), |size| size.own.clone());
-            if let Some(requests) = &resources.requests {
-                status["allocatedResources"] = json!(requests);
+        if let Some(resources) = container.spec.fields().resources().present() {
+            status["resources"] = container.applied().map_or(resources.json(), |size| &size.own).clone();
+            if !resources.requests().is_empty() {
+                status["allocatedResources"] = resources.requests().json().clone();
             }
         }
-        let mounts: Vec<Value> = container.spec.volume_mounts.iter().flatten().map(mount_status).collect();
+        let mounts: Vec<Value> = container.spec.fields().volume_mounts().map(mount_status).collect();
         if !mounts.is_empty() {
             status["volumeMounts"] = Value::Array(mounts);
         }
@@ -303,7 +302,7 @@ impl StatusParts<'_> {
             return self.terminated(container, end);
         }
         // This covers every container, init containers among them, as the kubelet has it.
-        let initializing = self.pod.spec().init_containers.iter().flatten().next().is_some();
+        let initializing = !self.pod.spec().init_containers().is_empty();
         let reason = if initializing { reasons::POD_INITIALIZING } else { reasons::CONTAINER_CREATING };
         json!({"waiting": {"reason": reason}})
     }
@@ -357,14 +356,13 @@ impl Condition {
     }
 
     /// The conditions that a pod's status has already, for the times of their transitions.
-    pub(crate) fn known(status: &Value) -> Vec<Self> {
-        let kinds = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
-        let conditions = status["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    pub(crate) fn known(status: PodStatus<'_>) -> Vec<Self> {
+        let kinds = ["PodReadyToStartContainers", "Initialized", READY, "ContainersReady", "PodScheduled"];
+
         let known = kinds.into_iter().chain(RESIZE_CONDITIONS).chain([ALL_RESTARTING]).filter_map(|kind| {
-            let condition = conditions.iter().find(|condition| condition["type"] == kind)?;
-            let since = Timestamp::parse(condition["lastTransitionTime"].as_str()?).ok()?;
-            let explained = condition.get("reason").is_some() || condition.get("message").is_some();
-            let holds = condition["status"] == "True";
+            let condition = status.conditions().of_type(kind);
+            let (since, holds) = (condition.last_transition_time()?, condition.is_true());
+            let explained = !condition.reason().is_empty() || !condition.message().is_empty();
             Some(Self { kind, holds, reason: "", message: String::new(), since, explained })
         });
         known.collect()
@@ -380,9 +378,9 @@ fn shows_terminated(container: &Container) -> bool {
     container.step != Step::Running && container.waiting.is_none() && container.terminated.is_some()
 }
 
-fn mount_status(mount: &VolumeMount) -> Value {
-    let mut value = json!({"name": mount.name, "mountPath": mount.mount_path});
-    if mount.read_only == Some(true) {
+fn mount_status(mount: VolumeMount<'_>) -> Value {
+    let mut value = json!({"name": mount.name(), "mountPath": mount.mount_path()});
+    if mount.read_only() {
         value["readOnly"] = json!(true);
         value["recursiveReadOnly"] = json!("Disabled");
     }

@@ -4,9 +4,10 @@
 
 use coracle_api::Quantity;
 use coracle_runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
+use coracle_api::typed::Container;
+use serde_json::Value;
 
 use crate::pod_spec::{PodView, Role};
-use crate::typed::Container;
 
 const STORAGE: &str = "ephemeral-storage";
 
@@ -37,14 +38,14 @@ pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
             return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {total}. "));
         }
     }
-    let limits = pod.containers().filter_map(|(_, container)| Some((&container.name, limit(container)?)));
+    let limits = pod.containers().filter_map(|(_, container)| Some((container.name(), limit(container)?)));
     let (name, (limit, _)) = { limits }.find(|(name, (_, limit))| beyond(used.containers.get(*name), *limit))?;
     Some(format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. "))
 }
 
 /// The reason to evict a pod for a WebAssembly container that has no limit of its own, if any.
 pub(crate) fn guest_excess(pod: &PodView, name: &str, used: &StorageUse) -> Option<String> {
-    let is_limited = pod.containers().any(|(_, container)| container.name == name && limit(container).is_some());
+    let is_limited = pod.containers().any(|(_, container)| container.name() == name && limit(container).is_some());
     let default = GUEST_ROOT_BYTES_MAX >> 30;
     (!is_limited && *used.containers.get(name)? > GUEST_ROOT_BYTES_MAX).then(|| {
         format!(
@@ -55,17 +56,18 @@ pub(crate) fn guest_excess(pod: &PodView, name: &str, used: &StorageUse) -> Opti
 }
 
 fn volume_limits(pod: &PodView) -> impl Iterator<Item = (&str, Limit)> {
-    pod.spec().volumes.iter().flatten().filter_map(|volume| {
-        let limit = parse(&volume.empty_dir.as_ref()?.size_limit.as_ref()?.0)?;
-        (limit.1 > 0).then_some((volume.name.as_str(), limit))
+    pod.spec().volumes().filter_map(|volume| {
+        let limit = parse(&volume.empty_dir().json()["sizeLimit"])?;
+        (limit.1 > 0).then_some((volume.name(), limit))
     })
 }
 
-fn limit(container: &Container) -> Option<Limit> {
-    parse(&container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0)
+fn limit(container: Container<'_>) -> Option<Limit> {
+    parse(&container.resources().limits().json()[STORAGE])
 }
 
-fn parse(text: &str) -> Option<Limit> {
+fn parse(limit: &Value) -> Option<Limit> {
+    let text = limit.as_str()?;
     let quantity = text.parse::<Quantity>().ok()?;
     Some((Quantity::canonical(text).ok()?, u64::try_from(quantity.units()).unwrap_or(0)))
 }

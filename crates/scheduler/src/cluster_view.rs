@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::{Fields, Object, ObjectKey, Quantity, Uid};
+use coracle_api::taint::Taint;
+use coracle_api::typed;
+use coracle_api::{Fields, Object, ObjectKey, Uid};
 use coracle_store::NameKey;
 
 use crate::affinity::Surroundings;
 use crate::pod_info::{PodInfo, PodKey};
 use crate::resources::Resources;
 use crate::score::default_places;
-use crate::terms::{Labels, Taint, items};
+use crate::terms::Labels;
 
 /// For how many templates the surroundings are kept. Each placement adjusts all of them.
 const FOLLOWED_MAX: usize = 16;
@@ -37,16 +39,15 @@ pub(crate) struct NodeSpec {
 impl NodeSpec {
     pub(crate) fn of(object: &Object) -> Self {
         let node = &object.fields(FIELDS);
-        let allocatable = &node["status"]["allocatable"];
-        let pods_max: Quantity = allocatable["pods"].as_str().and_then(|text| text.parse().ok()).unwrap_or_default();
+        let (spec, allocatable) = (typed::Node(node).spec(), typed::Node(node).status().allocatable());
         Self {
             labels: object.metadata().labels.clone(),
             places: default_places(&object.metadata().labels),
-            taints: items(&node["spec"]["taints"]).iter().map(Taint::of).collect(),
-            unschedulable: node["spec"]["unschedulable"] == true,
+            taints: spec.taints().collect(),
+            unschedulable: spec.unschedulable(),
             restarts_all: coracle_api::pod::is_declared(node, coracle_api::pod::FEATURE_RESTART_ALL),
             allocatable: Resources::of(allocatable),
-            pods_max: pods_max.units(),
+            pods_max: allocatable.get("pods").unwrap_or_default().units(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The scheduler's decisions and their reports: events and the pod's condition.
 
 use coracle_api::events::EventType;
+use coracle_api::typed::{Condition, Pod};
 use coracle_api::{Fields, Object, ObjectKey, Uid};
 use coracle_base::Now;
 use coracle_store::View;
@@ -146,7 +147,7 @@ impl Decision {
         now: Now,
     ) -> Option<Value> {
         let value = object.fields(STATUS);
-        let mut conditions = value["status"]["conditions"].as_array().cloned().unwrap_or_default();
+        let mut conditions = Pod(&value).status().conditions().json().to_vec();
         let mut wanted = json!({
             "type": "PodScheduled",
             "observedGeneration": object.metadata().generation,
@@ -156,16 +157,15 @@ impl Decision {
             "reason": reason,
             "message": message,
         });
-        let old = conditions.iter().position(|condition| condition["type"] == "PodScheduled");
+        let old = conditions.iter().position(|condition| Condition(condition).r#type() == "PodScheduled");
         if let Some(old) = old.map(|index| conditions.remove(index))
-            && old["status"] == "False"
+            && Condition(&old).status() == "False"
         {
             wanted["lastTransitionTime"] = old["lastTransitionTime"].clone();
         }
         conditions.push(wanted);
-        let nominated = nominated.map_or(Value::Null, Value::from);
-        let status = &value["status"];
-        if status["conditions"].as_array() == Some(&conditions) && status["nominatedNodeName"] == nominated {
+        let status = Pod(&value).status();
+        if status.conditions().json() == conditions && status.nominated_node_name() == nominated.unwrap_or_default() {
             return None;
         }
         let version = object.revision().to_string();
@@ -179,8 +179,8 @@ impl Decision {
     pub fn victim_patch(view: &View, victim: &Victim, now: Now) -> Option<Value> {
         let object = view.object(&victim.pod)?;
         let value = object.fields(STATUS);
-        let mut conditions = value["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        conditions.retain(|condition| condition["type"] != "DisruptionTarget");
+        let mut conditions = Pod(&value).status().conditions().json().to_vec();
+        conditions.retain(|condition| Condition(condition).r#type() != "DisruptionTarget");
         conditions.push(json!({
             "type": "DisruptionTarget",
             "status": "True",

@@ -2,19 +2,17 @@
 
 use std::borrow::Cow;
 
+use coracle_api::taint::{Taint, UNSCHEDULABLE};
+
 use crate::affinity::Surroundings;
 use crate::cluster_view::{ClusterView, Node};
 use crate::pod_info::PodInfo;
 use crate::reasons::{self, Refusal};
 use crate::resources::Resources;
-use crate::terms::Taint;
-
-/// The taint that `spec.unschedulable` stands for: a pod may tolerate it.
-const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 /// Why a node does not take a pod; `None` when it does.
 pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
-    if node.spec.unschedulable && !tolerates_unschedulable(pod) {
+    if node.spec.unschedulable && !Taint::no_schedule(UNSCHEDULABLE).is_tolerated(&pod.tolerations) {
         return Some(Refusal::for_good(reasons::UNSCHEDULABLE));
     }
     if !pod.node_name.is_empty() && *pod.node_name != *node.name {
@@ -37,23 +35,16 @@ pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surrounding
         .or_else(|| breaks_pod_affinity(pod, around, node))
 }
 
-fn tolerates_unschedulable(pod: &PodInfo) -> bool {
-    let taint = Taint { key: UNSCHEDULABLE_TAINT.into(), value: String::new(), effect: "NoSchedule".into() };
-    pod.tolerations.iter().any(|toleration| toleration.tolerates(&taint))
-}
-
 /// Whether the pod tolerates every taint that keeps pods off the node.
 pub(crate) fn tolerates_node(pod: &PodInfo, node: &Node) -> bool {
     let mut strict =
         node.spec.taints.iter().filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
-    strict.all(|taint| pod.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
+    strict.all(|taint| taint.is_tolerated(&pod.tolerations))
 }
 
 /// Whether the node is one that the pod's selector and required affinity mean.
 pub(crate) fn matches_node_affinity(pod: &PodInfo, node: &Node) -> bool {
-    let labels = &node.spec.labels;
-    pod.node_selector.iter().all(|(key, value)| labels.get(key) == Some(value))
-        && pod.required_nodes.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(&node.name, labels)))
+    pod.required_nodes.matches(&node.name, &node.spec.labels)
 }
 
 fn has_free_ports(pod: &PodInfo, node: &Node) -> bool {

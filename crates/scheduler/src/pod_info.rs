@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
+use coracle_api::selector::{NodeTerm, RequiredNodes};
+use coracle_api::taint::Toleration;
+use coracle_api::typed::{Container, ContainerPort, NodeSelector, NodeSelectorTerm, Pod, PodAffinity, PodSpec};
 use coracle_api::{Fields, Object, ObjectKey, Uid, storage};
 use coracle_base::Timestamp;
 use coracle_store::NameKey;
-use serde_json::Value;
 
 use crate::resources::{Resources, held_by, requests_of, weights_of};
-use crate::terms::{Labels, NodeTerm, PodTerm, Spread, Toleration, items, text};
+use crate::terms::{Labels, PodTerm, Spread};
 
-const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// How many templates, and how many sets of labels, are remembered for sharing.
 const SHARED_MAX: usize = 256;
 
@@ -84,9 +84,7 @@ pub(crate) struct Template {
     pub(crate) weights: Resources,
     pub(crate) host_ports: Vec<HostPort>,
     pub(crate) tolerations: Vec<Toleration>,
-    pub(crate) node_selector: Labels,
-    /// Any of these must match, where there are some.
-    pub(crate) required_nodes: Option<Vec<NodeTerm>>,
+    pub(crate) required_nodes: RequiredNodes,
     /// The one node that the required terms name, as those of a DaemonSet's pods do.
     pub(crate) only_node: Option<String>,
     pub(crate) preferred_nodes: Vec<(i64, NodeTerm)>,
@@ -172,50 +170,46 @@ const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
 impl PodInfo {
     /// Reads a pod out of its [`FIELDS`]; `None` when it has no uid, which the API server never stores.
     pub(crate) fn of(object: &Object, shared: &mut Shared) -> Option<Self> {
-        let pod = &object.fields(FIELDS);
+        let fields = object.fields(FIELDS);
+        let pod = Pod(&fields);
         let metadata = object.metadata();
-        let (spec, status) = (&pod["spec"], &pod["status"]);
+        let (spec, status) = (pod.spec(), pod.status());
         let (labels, namespace) = (&metadata.labels, &object.key().namespace);
-        let affinity = &spec["affinity"];
-        let wanted = requests_of(pod);
+        let affinity = spec.affinity();
+        let wanted = requests_of(spec);
         let mut requests = wanted.clone();
         if metadata.generation > 1 {
-            requests.raise_to(&held_by(spec, &object.fields(STATUS)["status"]));
+            requests.raise_to(&held_by(spec, Pod(&object.fields(STATUS)).status()));
         }
-        let terms = |list: &Value| -> Vec<PodTerm> {
-            items(list).iter().map(|term| PodTerm::of(term, namespace, labels)).collect()
-        };
-        let weighted = |list: &Value, sign: i64| -> Vec<(i64, PodTerm)> {
-            let one = |term: &Value| {
-                let weight = term["weight"].as_i64().unwrap_or(0) * sign;
-                (weight, PodTerm::of(&term["podAffinityTerm"], namespace, labels))
-            };
-            items(list).iter().map(one).collect()
-        };
-        let mut preferred_pods = weighted(&affinity["podAffinity"][PREFERRED], 1);
-        preferred_pods.extend(weighted(&affinity["podAntiAffinity"][PREFERRED], -1));
-        let node_affinity = &affinity["nodeAffinity"];
-        let required = &node_affinity[REQUIRED]["nodeSelectorTerms"];
-        let preferred = |term: &Value| (term["weight"].as_i64().unwrap_or(0), NodeTerm::of(&term["preference"]));
+        let terms =
+            |affinity: PodAffinity<'_>| affinity.required().map(|term| PodTerm::of(term, namespace, labels)).collect();
+        let weighted = [(affinity.pod_affinity(), 1), (affinity.pod_anti_affinity(), -1)].into_iter().flat_map(
+            |(affinity, sign)| {
+                affinity
+                    .preferred()
+                    .map(move |term| (term.weight() * sign, PodTerm::of(term.pod_affinity_term(), namespace, labels)))
+            },
+        );
+        let preferred =
+            affinity.node_affinity().preferred().map(|term| (term.weight(), NodeTerm::of(term.preference())));
         let is_resizing = requests != wanted;
         let template = Template {
             owner: metadata.controller().map(|owner| owner.uid.clone()),
-            priority: spec["priority"].as_i64().unwrap_or(0),
-            may_preempt: spec["preemptionPolicy"] != "Never",
-            may_restart_all: coracle_api::pod::may_restart_all(spec),
-            scheduler_name: text(&spec["schedulerName"]).to_owned(),
+            priority: spec.priority().unwrap_or(0),
+            may_preempt: spec.preemption_policy() != Some("Never"),
+            may_restart_all: coracle_api::pod::may_restart_all(spec.json()),
+            scheduler_name: spec.scheduler_name().to_owned(),
             requests,
-            weights: weights_of(pod),
+            weights: weights_of(spec),
             host_ports: host_ports(spec),
-            tolerations: items(&spec["tolerations"]).iter().map(Toleration::of).collect(),
-            node_selector: string_map(&spec["nodeSelector"]),
-            required_nodes: required.as_array().map(|terms| terms.iter().map(NodeTerm::of).collect()),
-            only_node: only_node(required),
-            preferred_nodes: items(&node_affinity[PREFERRED]).iter().map(preferred).collect(),
-            affinity: terms(&affinity["podAffinity"][REQUIRED]),
-            anti_affinity: terms(&affinity["podAntiAffinity"][REQUIRED]),
-            preferred_pods,
-            spread: items(&spec["topologySpreadConstraints"]).iter().map(|c| Spread::of(c, labels)).collect(),
+            tolerations: spec.tolerations().collect(),
+            required_nodes: RequiredNodes::of(spec),
+            only_node: only_node(affinity.node_affinity().required()),
+            preferred_nodes: preferred.collect(),
+            affinity: terms(affinity.pod_affinity()),
+            anti_affinity: terms(affinity.pod_anti_affinity()),
+            preferred_pods: weighted.collect(),
+            spread: spec.topology_spread_constraints().map(|constraint| Spread::of(constraint, labels)).collect(),
         };
         Some(Self {
             key: object.key().clone(),
@@ -223,12 +217,12 @@ impl PodInfo {
             generation: metadata.generation,
             labels: shared.labels(labels),
             is_resizing,
-            node_name: text(&spec["nodeName"]).to_owned(),
-            nominated_node: text(&status["nominatedNodeName"]).to_owned(),
-            is_gated: !items(&spec["schedulingGates"]).is_empty(),
+            node_name: spec.node_name().to_owned(),
+            nominated_node: status.nominated_node_name().to_owned(),
+            is_gated: !spec.scheduling_gates().is_empty(),
             is_going: metadata.deletion_timestamp.is_some(),
-            is_terminal: matches!(text(&status["phase"]), "Succeeded" | "Failed"),
-            started: Timestamp::parse(text(&status["startTime"])).ok().or(metadata.creation_timestamp),
+            is_terminal: pod.is_terminal(),
+            started: status.start_time().or(metadata.creation_timestamp),
             claims: storage::claims_of(object).collect(),
             template: shared.template(template),
         })
@@ -237,7 +231,9 @@ impl PodInfo {
     /// Whether a newer state of the pod differs in nothing that placement reads, apart from its node. It decodes nothing.
     pub(crate) fn describes(&self, object: &Object) -> bool {
         let metadata = object.metadata();
-        !matches!(object.attribute("status.phase"), "" | "Succeeded" | "Failed")
+        let phase = object.attribute("status.phase");
+        !phase.is_empty()
+            && !coracle_api::pod::is_terminal(phase)
             && metadata.uid.as_ref() == Some(&self.uid)
             && metadata.generation == self.generation
             && !self.is_resizing
@@ -263,30 +259,18 @@ impl PodInfo {
     }
 }
 
-fn only_node(terms: &Value) -> Option<String> {
-    let [term] = items(terms) else { return None };
-    let field = &term["matchFields"][0];
-    let [name] = items(&field["values"]) else { return None };
-    (field["key"] == "metadata.name" && field["operator"] == "In").then(|| text(name).to_owned())
+fn only_node(required: NodeSelector<'_>) -> Option<String> {
+    let [term] = required.node_selector_terms().json() else { return None };
+    let field = NodeSelectorTerm(term).match_fields().next().filter(|field| field.values().len() == 1)?;
+    field.values().next().filter(|_| field.key() == "metadata.name" && field.operator() == "In").map(str::to_owned)
 }
 
-fn host_ports(spec: &Value) -> Vec<HostPort> {
-    let on_host = spec["hostNetwork"] == true;
-    let ports = items(&spec["containers"]).iter().flat_map(|container| items(&container["ports"]));
-    ports
-        .filter_map(|port| {
-            let number = port["hostPort"].as_i64().or_else(|| port["containerPort"].as_i64().filter(|_| on_host))?;
-            let protocol = if port["protocol"].is_null() { "TCP" } else { text(&port["protocol"]) };
-            (number > 0).then(|| HostPort {
-                port: number,
-                protocol: protocol.to_owned(),
-                ip: text(&port["hostIP"]).to_owned(),
-            })
-        })
-        .collect()
-}
-
-pub(crate) fn string_map(value: &Value) -> Labels {
-    let pairs = value.as_object().into_iter().flatten();
-    pairs.map(|(key, value)| (key.clone(), text(value).to_owned())).collect()
+fn host_ports(spec: PodSpec<'_>) -> Vec<HostPort> {
+    let host_port = |port: ContainerPort<'_>| {
+        let number =
+            if port.host_port() == 0 && spec.host_network() { port.container_port() } else { port.host_port() };
+        let protocol = if port.protocol().is_empty() { "TCP" } else { port.protocol() };
+        (number > 0).then(|| HostPort { port: number, protocol: protocol.to_owned(), ip: port.host_ip().to_owned() })
+    };
+    spec.containers().flat_map(Container::ports).filter_map(host_port).collect()
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use coracle_api::LabelSelector;
 use coracle_api::resources::POD_DISRUPTION_BUDGETS;
+use coracle_api::typed::PodDisruptionBudget;
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::Value;
@@ -145,11 +146,11 @@ fn by_budget(view: &View, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Ar
         let mut exceeds = false;
         for object in view.list(&POD_DISRUPTION_BUDGETS, Some(&pod.key.namespace)) {
             let Some(budget) = view.decode::<Value>(object) else { continue };
-            if LabelSelector::from_value(&budget["spec"]["selector"])
+            if LabelSelector::from_value(PodDisruptionBudget(&budget).spec().selector())
                 .is_ok_and(|selector| selector.matches(&pod.labels))
             {
                 let allowed =
-                    left.entry(object.key()).or_insert(budget["status"]["disruptionsAllowed"].as_i64().unwrap_or(0));
+                    left.entry(object.key()).or_insert(PodDisruptionBudget(&budget).status().disruptions_allowed());
                 *allowed -= 1;
                 exceeds |= *allowed < 0;
             }

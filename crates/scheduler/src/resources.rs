@@ -2,17 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api::Quantity;
-use coracle_api::pod::CONTAINER_LISTS;
-use serde_json::{Value, json};
-
-use crate::terms::{items, text};
+use coracle_api::pod::RUNTIME_RESOURCE_PREFIX;
+use coracle_api::typed::{Container, ContainerStatus, PodSpec, PodStatus, ResourceList};
+use serde_json::Value;
 
 /// The requests that scoring assumes for a container without any: 100m and 200Mi, as in Kubernetes.
 const DEFAULT_MILLI_CPU: i64 = 100;
 const DEFAULT_MEMORY: i64 = 200 << 20;
-/// Resources of this domain are settings of a pod's runtime, not something a node runs out of.
-const OWN_DOMAIN: &str = "coracle.dev/";
 
 /// Amounts by resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,17 +22,15 @@ pub(crate) struct Resources {
 
 impl Resources {
     /// Reads a `ResourceList`; quantities that cannot be read count as nothing.
-    pub(crate) fn of(list: &Value) -> Self {
+    pub(crate) fn of(list: ResourceList<'_>) -> Self {
         let mut resources = Self::default();
-        for (name, amount) in list.as_object().into_iter().flatten() {
-            let text = amount.as_str().map_or_else(|| amount.to_string(), str::to_owned);
-            let quantity: Quantity = text.parse().unwrap_or_default();
-            match name.as_str() {
+        for (name, quantity) in list.entries() {
+            match name {
                 "cpu" => resources.milli_cpu = quantity.millis(),
                 "memory" => resources.memory = quantity.units(),
                 "ephemeral-storage" => resources.ephemeral_storage = quantity.units(),
                 "pods" => {}
-                name if name.starts_with(OWN_DOMAIN) => {}
+                name if name.starts_with(RUNTIME_RESOURCE_PREFIX) => {}
                 name => {
                     resources.extended.insert(name.to_owned(), quantity.units());
                 }
@@ -58,14 +52,14 @@ impl Resources {
     }
 
     /// Puts the amounts of a list in the place of its own, where the list has them.
-    fn replace(&mut self, list: &Value) {
+    fn replace(&mut self, list: ResourceList<'_>) {
         let other = Self::of(list);
         for (name, own, amount) in [
             ("cpu", &mut self.milli_cpu, other.milli_cpu),
             ("memory", &mut self.memory, other.memory),
             ("ephemeral-storage", &mut self.ephemeral_storage, other.ephemeral_storage),
         ] {
-            if !list[name].is_null() {
+            if list.get(name).is_some() {
                 *own = amount;
             }
         }
@@ -85,54 +79,45 @@ impl Resources {
 
 /// A pod's requests: the sum of its containers or the peak of its init containers, plus its overhead. `spec.resources`
 /// overrides the containers.
-pub(crate) fn requests_of(pod: &Value) -> Resources {
-    total(pod, Resources::of)
+pub(crate) fn requests_of(spec: PodSpec<'_>) -> Resources {
+    total(spec, |container| Resources::of(container.resources().requests()), spec.resources().requests())
 }
 
 /// The same for comparing nodes: a container that asks for no CPU or memory counts a little.
-pub(crate) fn weights_of(pod: &Value) -> Resources {
-    total(pod, |list| {
+pub(crate) fn weights_of(spec: PodSpec<'_>) -> Resources {
+    let weight = |container: Container<'_>| {
+        let list = container.resources().requests();
         let mut resources = Resources::of(list);
-        if list["cpu"].is_null() {
+        if list.get("cpu").is_none() {
             resources.milli_cpu = DEFAULT_MILLI_CPU;
         }
-        if list["memory"].is_null() {
+        if list.get("memory").is_none() {
             resources.memory = DEFAULT_MEMORY;
         }
         resources
-    })
+    };
+    total(spec, weight, spec.resources().requests())
 }
 
 /// The room that a pod holds by its status. During a resize the node has allocated one size, and the containers may have another.
-pub(crate) fn held_by(spec: &Value, status: &Value) -> Resources {
-    let mut held = Resources::default();
-    for place in ["/allocatedResources", "/resources/requests"] {
-        let mut sized = json!({"overhead": spec["overhead"]});
-        for (list, statuses) in CONTAINER_LISTS {
-            let by_name: BTreeMap<_, _> =
-                items(&status[statuses]).iter().map(|one| (text(&one["name"]), one)).collect();
-            let with_size = |container: &Value| {
-                let requests = by_name.get(text(&container["name"])).and_then(|status| status.pointer(place));
-                json!({"restartPolicy": container["restartPolicy"], "resources": {"requests": requests}})
-            };
-            sized[list] = items(&spec[list]).iter().map(with_size).collect();
-        }
-        sized["resources"] = json!({"requests": status.pointer(place)});
-        held.raise_to(&requests_of(&json!({"spec": sized})));
-    }
+pub(crate) fn held_by(spec: PodSpec<'_>, status: PodStatus<'_>) -> Resources {
+    let by_name: BTreeMap<_, _> = status.init_and_main_statuses().map(|one| (one.name(), one)).collect();
+    let of = |container: Container<'_>| by_name.get(container.name()).copied().unwrap_or(ContainerStatus(&Value::Null));
+    let mut held = total(spec, |one| Resources::of(of(one).allocated_resources()), status.allocated_resources());
+    held.raise_to(&total(spec, |one| Resources::of(of(one).resources().requests()), status.resources().requests()));
     held
 }
 
-fn total(pod: &Value, request: impl Fn(&Value) -> Resources) -> Resources {
-    let spec = &pod["spec"];
+/// The sum over a pod whose containers each need `request`. The amounts of `whole` override that sum.
+fn total(spec: PodSpec<'_>, request: impl Fn(Container<'_>) -> Resources, whole: ResourceList<'_>) -> Resources {
     let mut sum = Resources::default();
-    for container in spec["containers"].as_array().into_iter().flatten() {
-        sum.add(&request(&container["resources"]["requests"]));
+    for container in spec.containers() {
+        sum.add(&request(container));
     }
     let (mut peak, mut sidecars) = (Resources::default(), Resources::default());
-    for container in spec["initContainers"].as_array().into_iter().flatten() {
-        let own = request(&container["resources"]["requests"]);
-        if container["restartPolicy"] == "Always" {
+    for container in spec.init_containers() {
+        let own = request(container);
+        if container.is_sidecar() {
             sidecars.add(&own);
         } else {
             // The sum covers the sidecars' other resources. Going over them for each container would be quadratic.
@@ -144,13 +129,14 @@ fn total(pod: &Value, request: impl Fn(&Value) -> Resources) -> Resources {
     }
     sum.add(&sidecars);
     sum.raise_to(&peak);
-    sum.replace(&spec["resources"]["requests"]);
-    sum.add(&Resources::of(&spec["overhead"]));
+    sum.replace(whole);
+    sum.add(&Resources::of(spec.overhead()));
     sum
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
 
     use super::*;
 
@@ -161,7 +147,7 @@ mod tests {
             "resources": {"requests": {"cpu": "250m"}},
             "overhead": {"cpu": "50m"},
         }});
-        let requests = requests_of(&pod);
+        let requests = requests_of(PodSpec(&pod["spec"]));
         assert_eq!((requests.milli_cpu, requests.memory), (300, 1 << 30));
     }
 }

@@ -76,7 +76,7 @@ fn balanced(pod: &PodInfo, node: &Node) -> i64 {
 /// How many taints with the effect `PreferNoSchedule` the pod does not tolerate.
 pub(crate) fn untolerated(pod: &PodInfo, node: &Node) -> i64 {
     let soft = node.spec.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
-    soft.filter(|taint| !pod.tolerations.iter().any(|toleration| toleration.tolerates(taint))).count() as i64
+    soft.filter(|taint| !taint.is_tolerated(&pod.tolerations)).count() as i64
 }
 
 fn preference(pod: &PodInfo, node: &Node) -> i64 {

@@ -1,65 +1,14 @@
-//! Selector terms of pods: for nodes, for other pods, tolerations and spread constraints.
+//! Selector terms of pods: affinities to other pods, and spread constraints.
 
 use std::collections::BTreeMap;
 
 use coracle_api::LabelSelector;
-pub(crate) use coracle_api::selector::NodeTerm;
+use coracle_api::typed::{List, PodAffinityTerm, TopologySpreadConstraint};
+
 use coracle_api::selector::{Operator, Requirement};
 use serde_json::Value;
 
 pub(crate) type Labels = BTreeMap<String, String>;
-
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-/// A toleration.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Toleration {
-    key: String,
-    exists: bool,
-    value: String,
-    effect: String,
-}
-
-impl Toleration {
-    pub(crate) fn of(value: &Value) -> Self {
-        Self {
-            key: text(&value["key"]).to_owned(),
-            exists: value["operator"] == "Exists",
-            value: text(&value["value"]).to_owned(),
-            effect: text(&value["effect"]).to_owned(),
-        }
-    }
-
-    pub(crate) fn tolerates(&self, taint: &Taint) -> bool {
-        (self.effect.is_empty() || self.effect == taint.effect)
-            && (self.key.is_empty() || self.key == taint.key)
-            && (self.exists || (!self.key.is_empty() && self.value == taint.value))
-    }
-}
-
-/// A taint of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Taint {
-    pub(crate) key: String,
-    pub(crate) value: String,
-    pub(crate) effect: String,
-}
-
-impl Taint {
-    pub(crate) fn of(value: &Value) -> Self {
-        Self {
-            key: text(&value["key"]).to_owned(),
-            value: text(&value["value"]).to_owned(),
-            effect: text(&value["effect"]).to_owned(),
-        }
-    }
-}
 
 /// One term of (anti-)affinity to pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,20 +22,20 @@ pub(crate) struct PodTerm {
 
 impl PodTerm {
     /// A term of a pod in `namespace` with these labels.
-    pub(crate) fn of(term: &Value, namespace: &str, labels: &Labels) -> Self {
-        let mut namespaces: Vec<String> = items(&term["namespaces"]).iter().map(|n| text(n).to_owned()).collect();
-        let selects = !term["namespaceSelector"].is_null();
+    pub(crate) fn of(term: PodAffinityTerm<'_>, namespace: &str, labels: &Labels) -> Self {
+        let mut namespaces: Vec<String> = term.namespaces().map(str::to_owned).collect();
+        let selects = !term.namespace_selector().is_null();
         if namespaces.is_empty() && !selects {
             namespaces.push(namespace.to_owned());
         }
-        let mut selector = selector(&term["labelSelector"]);
-        same_labels(&mut selector, &term["matchLabelKeys"], Operator::In, labels);
-        same_labels(&mut selector, &term["mismatchLabelKeys"], Operator::NotIn, labels);
+        let mut selector = selector(term.label_selector());
+        same_labels(&mut selector, term.match_label_keys(), Operator::In, labels);
+        same_labels(&mut selector, term.mismatch_label_keys(), Operator::NotIn, labels);
         Self {
             selector,
             namespaces,
-            namespace_selector: selects.then(|| self::selector(&term["namespaceSelector"])),
-            topology_key: text(&term["topologyKey"]).to_owned(),
+            namespace_selector: selects.then(|| self::selector(term.namespace_selector())),
+            topology_key: term.topology_key().to_owned(),
         }
     }
 
@@ -123,17 +72,17 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    pub(crate) fn of(constraint: &Value, labels: &Labels) -> Self {
-        let mut selector = selector(&constraint["labelSelector"]);
-        same_labels(&mut selector, &constraint["matchLabelKeys"], Operator::In, labels);
+    pub(crate) fn of(constraint: TopologySpreadConstraint<'_>, labels: &Labels) -> Self {
+        let mut selector = selector(constraint.label_selector());
+        same_labels(&mut selector, constraint.match_label_keys(), Operator::In, labels);
         Self {
-            max_skew: constraint["maxSkew"].as_i64().unwrap_or(1),
-            min_domains: constraint["minDomains"].as_u64().map_or(1, |n| n as usize),
-            topology_key: text(&constraint["topologyKey"]).to_owned(),
-            required: constraint["whenUnsatisfiable"] != "ScheduleAnyway",
+            max_skew: constraint.max_skew().max(1),
+            min_domains: constraint.min_domains().map_or(1, |n| n as usize),
+            topology_key: constraint.topology_key().to_owned(),
+            required: constraint.when_unsatisfiable() != "ScheduleAnyway",
             selector,
-            honors_affinity: constraint["nodeAffinityPolicy"] != "Ignore",
-            honors_taints: constraint["nodeTaintsPolicy"] == "Honor",
+            honors_affinity: constraint.node_affinity_policy() != Some("Ignore"),
+            honors_taints: constraint.node_taints_policy() == Some("Honor"),
         }
     }
 }
@@ -143,11 +92,10 @@ fn selector(value: &Value) -> LabelSelector {
 }
 
 /// `matchLabelKeys`: the pod's own values of these labels are added to the selector.
-fn same_labels(selector: &mut LabelSelector, keys: &Value, operator: Operator, labels: &Labels) {
-    for key in items(keys) {
-        if let Some(value) = labels.get(text(key)) {
-            let key = text(key).to_owned();
-            selector.requirements.push(Requirement { key, operator, values: vec![value.clone()] });
+fn same_labels(selector: &mut LabelSelector, keys: List<'_, &str>, operator: Operator, labels: &Labels) {
+    for key in keys {
+        if let Some(value) = labels.get(key) {
+            selector.requirements.push(Requirement { key: key.to_owned(), operator, values: vec![value.clone()] });
         }
     }
 }

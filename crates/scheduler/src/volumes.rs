@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::selector::NodeTerm;
 use coracle_api::storage::{self, Decoded, NO_PROVISIONER, SELECTED_NODE, attribute};
+use coracle_api::taint::{NOT_READY, UNREACHABLE};
+use coracle_api::typed::{self, PersistentVolume, PersistentVolumeClaim, Pod, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -14,7 +17,6 @@ use serde_json::{Value, json};
 use crate::cluster_view::{ClusterView, Node};
 use crate::pod_info::PodInfo;
 use crate::reasons::Refusal;
-use crate::terms::{NodeTerm, items};
 
 const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
@@ -49,10 +51,8 @@ struct Open {
 
 impl Volume {
     fn of(stored: Decoded) -> Self {
-        let terms = items(&stored.1["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"])
-            .iter()
-            .map(NodeTerm::of)
-            .collect();
+        let required = PersistentVolume(&stored.1).spec().node_affinity().required();
+        let terms = required.node_selector_terms().map(NodeTerm::of).collect();
         Self { stored, terms }
     }
 
@@ -79,15 +79,16 @@ impl Volumes {
         for key in &pod.claims {
             let name = &key.name;
             let found = view.object(key).and_then(decoded);
-            let (object, claim) = found.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
-            check_use(view, cluster, pod, &object, &claim)
+            let (object, value) = found.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
+            let claim = PersistentVolumeClaim(&value);
+            check_use(view, cluster, pod, &object, claim)
                 .map_err(|why| format!("persistentvolumeclaim {name:?} {why}"))?;
-            if claim["status"]["phase"] != "Bound" {
+            if claim.status().phase() != "Bound" {
                 volumes.pending = Some(Arc::clone(name));
             }
-            let named = storage::volume_of(&claim);
+            let named = claim.volume_key();
             let is_own = |(stored, volume): &Decoded| {
-                volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"]
+                PersistentVolume(volume).spec().claim_ref().uid() == claim.metadata().uid()
                     && named.as_ref().is_none_or(|key| key == stored.key())
             };
             if let Some(own) = reserved_for(&storage::claim_attribute(key)).find(is_own) {
@@ -95,12 +96,12 @@ impl Volumes {
                 continue;
             }
             let class = view
-                .typed::<Value>(&storage::class_of(&claim))
-                .filter(|class| named.is_none() && storage::waits_for_consumer(class));
+                .typed::<Value>(&storage::class_of(&value))
+                .filter(|class| named.is_none() && StorageClass(class).waits_for_consumer());
             let class = class.ok_or("pod has unbound immediate PersistentVolumeClaims")?;
             let free = reserved_for("").filter(|(volume, _)| !taken(volume.key()));
-            let offers = storage::offers(&claim, free).into_iter().map(Volume::of).collect();
-            volumes.open.push(Open { claim: (object, claim), class, offers });
+            let offers = storage::offers(claim, free).into_iter().map(Volume::of).collect();
+            volumes.open.push(Open { claim: (object, value), class, offers });
             volumes.pending = Some(Arc::clone(name));
         }
         Ok(volumes)
@@ -118,19 +119,22 @@ impl Volumes {
     pub(crate) fn patches(&self, node: &Node) -> Option<Patches> {
         let (mut patches, mut chosen) = (Patches::new(), BTreeSet::new());
         for Open { claim: (object, claim), class, offers } in &self.open {
-            match claim["metadata"]["annotations"][SELECTED_NODE].as_str() {
+            let (claim, class) = (PersistentVolumeClaim(claim), StorageClass(class));
+            match claim.metadata().annotations().get(SELECTED_NODE) {
                 Some(selected) if *selected == *node.name => continue,
                 Some(_) => return None,
                 None => {}
             }
-            let (target, mut patch) =
-                match offers.iter().find(|offer| offer.is_at(node) && chosen.insert(offer.stored.0.key())) {
-                    Some(Volume { stored: (stored, volume), .. }) => (stored, storage::reservation(volume, claim)),
-                    None if class["provisioner"] == NO_PROVISIONER || !storage::allows(class, &node.spec.labels) => {
-                        return None;
-                    }
-                    None => (object, json!({"metadata": {"annotations": {SELECTED_NODE: &*node.name}}})),
-                };
+            let (target, mut patch) = match offers
+                .iter()
+                .find(|offer| offer.is_at(node) && chosen.insert(offer.stored.0.key()))
+            {
+                Some(Volume { stored: (stored, volume), .. }) => (stored, PersistentVolume(volume).reservation(claim)),
+                None if class.provisioner() == NO_PROVISIONER || !class.allows(&node.spec.labels) => {
+                    return None;
+                }
+                None => (object, json!({"metadata": {"annotations": {SELECTED_NODE: &*node.name}}})),
+            };
             patch["metadata"]["resourceVersion"] = target.revision().to_string().into();
             patches.push((target.key().clone(), patch));
         }
@@ -139,9 +143,9 @@ impl Volumes {
 
     /// The sentence for a pod that waits because the node of one of its local volumes takes no pods.
     pub(crate) fn absence(&self, cluster: &ClusterView) -> Option<String> {
-        const AWAY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
+        const AWAY: [&str; 2] = [NOT_READY, UNREACHABLE];
         self.fixed.iter().find_map(|(claim, volume)| {
-            let name = storage::local_node(&volume.stored.1)?;
+            let name = PersistentVolume(&volume.stored.1).local_node()?;
             let state = match cluster.node(name) {
                 None => "no longer in the cluster",
                 Some(node) if node.spec.taints.iter().any(|taint| AWAY.contains(&taint.key.as_str())) => "not ready",
@@ -154,24 +158,30 @@ impl Volumes {
 }
 
 /// Whether the pod may use an existing claim. The error continues a sentence about the claim.
-fn check_use(view: &View, cluster: &ClusterView, pod: &PodInfo, object: &Object, claim: &Value) -> Result<(), String> {
+fn check_use(
+    view: &View,
+    cluster: &ClusterView,
+    pod: &PodInfo,
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+) -> Result<(), String> {
     let (key, metadata) = (object.key(), object.metadata());
     if metadata.deletion_timestamp.is_some() {
         return Err("is being deleted".into());
     }
-    if claim["status"]["phase"] == "Lost" {
-        return Err(format!("bound to non-existent persistentvolume {}", claim["spec"]["volumeName"]));
+    if claim.status().phase() == "Lost" {
+        return Err(format!("bound to non-existent persistentvolume {:?}", claim.spec().volume_name()));
     }
-    let is_ephemeral = |volume: &Value| {
-        volume["ephemeral"].is_object() && storage::claim_name(&pod.key.name, volume).as_deref() == Some(&*key.name)
+    let is_ephemeral = |volume: typed::Volume<'_>| {
+        volume.ephemeral().exists() && storage::claim_name(&pod.key.name, volume).as_deref() == Some(&*key.name)
     };
     if key.name.starts_with(&*pod.key.name)
         && metadata.controller().is_none_or(|owner| owner.uid != pod.uid)
-        && view.typed::<Value>(&pod.key).is_some_and(|pod| items(&pod["spec"]["volumes"]).iter().any(is_ephemeral))
+        && view.typed::<Value>(&pod.key).is_some_and(|pod| Pod(&pod).spec().volumes().any(is_ephemeral))
     {
         return Err("was not created for this pod's ephemeral volume".into());
     }
-    if items(&claim["spec"]["accessModes"]).iter().any(|mode| mode == "ReadWriteOncePod")
+    if claim.spec().access_modes().any(|mode| mode == "ReadWriteOncePod")
         && let Some((_, other)) = cluster.placed().find(|(_, other)| other.claims.contains(key))
     {
         return Err(format!("has the access mode ReadWriteOncePod, and pod {:?} uses it", other.key.name));

@@ -2,21 +2,23 @@
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::storage;
-use serde_json::Value;
+use coracle_api::typed::{Event, PersistentVolumeClaim, StorageClass};
 
 use crate::Sight;
 use crate::finding::Finding;
-use crate::value::{is_deleted, message, name, namespace, scope, text, word};
+use crate::value::{Reported, scope, word};
 
-pub(crate) fn find(sight: &Sight<'_>, claim: &Value) -> Finding {
-    let (name, volume) = (name(claim), text(&claim["spec"]["volumeName"]));
-    if is_deleted(claim)
+pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
+    let (name, volume) = (claim.metadata().name(), claim.spec().volume_name());
+    if claim.metadata().deletion_timestamp().is_some()
         && let Some(user) = user(sight, claim)
     {
-        return Finding::waiting(format!("The deletion of claim {name} waits for pod {user}, which uses it."))
-            .run("Delete the pod, if its data may go.", format!("kubectl delete pod/{}{}", word(&user), scope(claim)));
+        return Finding::waiting(format!("The deletion of claim {name} waits for pod {user}, which uses it.")).run(
+            "Delete the pod, if its data may go.",
+            format!("kubectl delete pod/{}{}", word(&user), scope(claim.json())),
+        );
     }
-    Finding::of_finalizers(claim).unwrap_or_else(|| match text(&claim["status"]["phase"]) {
+    Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => Finding::healthy(format!("Claim {name} is bound to the volume {volume}.")),
         "Lost" => Finding::failing(format!("Claim {name} has lost its volume {volume}."))
             .advise("Restore the PersistentVolume, or create the claim anew."),
@@ -28,33 +30,32 @@ pub(crate) fn find(sight: &Sight<'_>, claim: &Value) -> Finding {
     })
 }
 
-fn pending(sight: &Sight<'_>, claim: &Value) -> Finding {
-    let (name, class_name) = (name(claim), text(&claim["spec"]["storageClassName"]));
-    match (sight.object(STORAGE_CLASSES, "", class_name), sight.warning(claim)) {
+fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
+    let (name, class_name) = (claim.metadata().name(), claim.spec().storage_class_name().unwrap_or_default());
+    match (sight.object(STORAGE_CLASSES, "", class_name), sight.warning(claim.json())) {
         (Ok(None), _) if !class_name.is_empty() => Finding::failing(format!(
             "Claim {name} needs the StorageClass {class_name}, which does not exist."
         ))
         .run("Create the claim anew with an existing class, or with none for the default.", "kubectl get storageclass"),
-        (_, Some(event)) => Finding::failing(format!("Claim {name} gets no volume: {}.", message(&event))),
+        (_, Some(event)) => Finding::failing(format!("Claim {name} gets no volume: {}.", Event(&event).said())),
         (Ok(None), None) => {
             Finding::failing(format!("Claim {name} has no StorageClass, and no PersistentVolume fits it."))
                 .run("Create a volume of its size and access modes, or name a class.", "kubectl get pv,storageclass")
         }
         (Ok(Some(class)), None) => {
-            let has_node = claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_string();
-            if class["volumeBindingMode"] != "WaitForFirstConsumer" || has_node {
+            let has_node = claim.metadata().annotations().get(storage::SELECTED_NODE).is_some();
+            if !StorageClass(&class).waits_for_consumer() || has_node {
                 return Finding::waiting(format!(
                     "Claim {name} waits for the provisioner {}.",
-                    text(&class["provisioner"])
+                    StorageClass(&class).provisioner()
                 ))
                 .advise("Check that this provisioner runs in the cluster.");
             }
             let finding =
                 Finding::waiting(format!("Claim {name} gets its volume when the scheduler places a pod that uses it."));
             match user(sight, claim) {
-                Some(user) => {
-                    finding.run("Ask about that pod.", format!("coracle why pod/{}{}", word(&user), scope(claim)))
-                }
+                Some(user) => finding
+                    .run("Ask about that pod.", format!("coracle why pod/{}{}", word(&user), scope(claim.json()))),
                 None => finding,
             }
         }
@@ -63,8 +64,8 @@ fn pending(sight: &Sight<'_>, claim: &Value) -> Finding {
 }
 
 /// The name of a pod that mounts the claim.
-fn user(sight: &Sight<'_>, claim: &Value) -> Option<String> {
-    let pods = sight.list(PODS, namespace(claim)).ok()?;
-    let user = pods.iter().find(|pod| storage::claims_of(pod).any(|used| *used.name == *name(claim)))?;
+fn user(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<String> {
+    let pods = sight.list(PODS, claim.metadata().namespace()).ok()?;
+    let user = pods.iter().find(|pod| storage::claims_of(pod).any(|used| *used.name == *claim.metadata().name()))?;
     Some(user.key().name.to_string())
 }

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_api::typed::{
+    Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod, StringMap,
+};
 use serde_json::Value;
 
 use crate::finding::Finding;
-use crate::value::{counted, items, message, name, number, scope, text, time, word};
+use crate::value::{Reported, counted, scope, word};
 use crate::{Log, Sight};
 
 /// How many containers of one pod are examined.
@@ -19,93 +22,89 @@ const RUN_SLACK: Duration = Duration::from_secs(5);
 /// The reason of the states and of the Event that the action `RestartAllContainers` causes.
 const RESTARTING_ALL: &str = "RestartingAllContainers";
 
-/// The statuses of a pod's containers, in the order of their starts.
-pub(crate) fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-    items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]))
-}
-
-/// The containers of a pod or a template.
-pub(crate) fn specs(pod: &Value) -> impl Iterator<Item = &Value> {
-    items(&pod["spec"]["initContainers"]).chain(items(&pod["spec"]["containers"]))
-}
-
 /// The Events of a pod that are about one container.
-pub(crate) fn events_of<'a>(status: &Value, events: &'a [Value]) -> impl Iterator<Item = &'a Value> + use<'a> {
-    let path = format!("{{{}}}", text(&status["name"]));
-    events.iter().filter(move |event| text(&event["involvedObject"]["fieldPath"]).ends_with(&path))
+pub(crate) fn events_of<'a>(
+    status: ContainerStatus<'_>,
+    events: &'a [Value],
+) -> impl Iterator<Item = Event<'a>> + use<'a> {
+    let path = format!("{{{}}}", status.name());
+    events.iter().map(Event).filter(move |event| event.involved_object().field_path().ends_with(&path))
 }
 
 /// Whether a container has crashed repeatedly and has not yet outlived its last instance. It may be ready meanwhile.
-pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: &Value) -> bool {
-    let last = &status["lastState"]["terminated"];
-    let times = [&last["startedAt"], &last["finishedAt"], &status["state"]["running"]["startedAt"]].map(time);
+pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>) -> bool {
+    let last = status.last_state().terminated();
+    let times = [last.started_at(), last.finished_at(), status.state().running().started_at()];
     let [Some(began), Some(ended), Some(running)] = times else { return false };
     let lasted = ended.saturating_since(began);
-    number(&status["restartCount"]) > 1
-        && last["reason"] != "ContainerStatusUnknown"
+    status.restart_count() > 1
+        && last.reason() != "ContainerStatusUnknown"
         && lasted < STABLE_AFTER
         && sight.now.saturating_since(running) < lasted + RUN_SLACK
 }
 
 /// The first container that fails, or else the first one that is on its way.
-pub(crate) fn worst(sight: &Sight<'_>, pod: &Value, events: &[Value]) -> Option<Finding> {
-    let is_done = |status: &Value| status["state"]["terminated"]["exitCode"] == 0;
-    let troubled = statuses(pod)
-        .filter(|status| (status["ready"] != true && !is_done(status)) || is_between_crashes(sight, status));
+pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
+    let is_done =
+        |status: ContainerStatus<'_>| status.state().terminated().present().is_some_and(|end| end.exit_code() == 0);
+    let troubled = pod
+        .status()
+        .init_and_main_statuses()
+        .filter(|status| (!status.ready() && !is_done(*status)) || is_between_crashes(sight, *status));
     let findings = troubled.take(EXAMINED_MAX).filter_map(|status| {
-        let spec = specs(pod).find(|spec| spec["name"] == status["name"])?;
-        Some(Container { sight, pod, spec, status, events, name: word(text(&spec["name"])) }.find())
+        let spec = pod.spec().init_and_main_containers().find(|spec| spec.name() == status.name())?;
+        Some(Examined { sight, pod, spec, status, events, name: word(spec.name()) }.find())
     });
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
 }
 
-struct Container<'a> {
+struct Examined<'a> {
     sight: &'a Sight<'a>,
-    pod: &'a Value,
-    spec: &'a Value,
-    status: &'a Value,
+    pod: Pod<'a>,
+    spec: Container<'a>,
+    status: ContainerStatus<'a>,
     events: &'a [Value],
     name: &'a str,
 }
 
-impl Container<'_> {
+impl Examined<'_> {
     fn find(&self) -> Finding {
-        let state = &self.status["state"];
-        let finding = if state["terminated"].is_object() {
-            self.ended(&state["terminated"])
-        } else if matches!(text(&state["waiting"]["reason"]), "CrashLoopBackOff" | RESTARTING_ALL)
+        let state = self.status.state();
+        let finding = if state.terminated().exists() {
+            self.ended(state.terminated())
+        } else if matches!(state.waiting().reason(), "CrashLoopBackOff" | RESTARTING_ALL)
             || is_between_crashes(self.sight, self.status)
         {
-            self.ended(&self.status["lastState"]["terminated"])
-        } else if state["running"].is_object() {
+            self.ended(self.status.last_state().terminated())
+        } else if state.running().exists() {
             self.running()
         } else {
-            return self.waiting(&state["waiting"]);
+            return self.waiting(state.waiting());
         };
-        let finding = match number(&self.status["restartCount"]) {
+        let finding = match self.status.restart_count() {
             0 => finding,
             restarts => finding.detail(format!("The node has restarted it {}.", counted(restarts, "time"))),
         };
         Finding { logs: self.logs(), ..finding }
     }
 
-    fn waiting(&self, waiting: &Value) -> Finding {
-        let (name, said) = (self.name, message(waiting));
-        match text(&waiting["reason"]) {
+    fn waiting(&self, waiting: ContainerStateWaiting<'_>) -> Finding {
+        let (name, said) = (self.name, waiting.said());
+        match waiting.reason() {
             "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => self.without_image(said),
             "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" | "PostStartHookError" => {
                 self.cannot_start(said)
             }
-            "Compiling" | "ContainerCreating" | "PodInitializing" if waiting["message"].is_string() => {
+            "Compiling" | "ContainerCreating" | "PodInitializing" if !waiting.message().is_empty() => {
                 Finding::waiting(format!("Container {name} is starting: {said}."))
             }
             "ContainerCreating" | "PodInitializing" | "" => {
                 // A later step shows that an earlier failure is over.
                 let steps = ["FailedMount", "FailedCreatePodSandBox", "Pulling", "Pulled", "Started"];
-                match self.events.iter().find(|event| steps.contains(&text(&event["reason"]))) {
-                    Some(event) if event["type"] == "Warning" => self.cannot_start(message(event)),
-                    Some(event) if event["reason"] == "Pulling" => {
-                        Finding::waiting(format!("Container {name} is starting: {}.", message(event)))
+                match self.events.iter().map(Event).find(|event| steps.contains(&event.reason())) {
+                    Some(event) if event.r#type() == "Warning" => self.cannot_start(event.said()),
+                    Some(event) if event.reason() == "Pulling" => {
+                        Finding::waiting(format!("Container {name} is starting: {}.", event.said()))
                     }
                     _ => Finding::waiting(format!("Container {name} is starting.")),
                 }
@@ -119,10 +118,10 @@ impl Container<'_> {
         let of_volume = said.strip_prefix("volume \"").and_then(|rest| rest.split_once("\": "));
         let (image, owner, said) = match of_volume {
             Some((name, cause)) => {
-                let volume = items(&self.pod["spec"]["volumes"]).find(|volume| volume["name"] == name);
-                (volume.map_or("", |volume| text(&volume["image"]["reference"])), format!("volume {name}"), cause)
+                let volume = self.pod.spec().volumes().find(|volume| volume.name() == name);
+                (volume.map_or("", |volume| volume.image().reference()), format!("volume {name}"), cause)
             }
-            None => (text(&self.spec["image"]), format!("container {}", self.name), said),
+            None => (self.spec.image(), format!("container {}", self.name), said),
         };
         let said = said.split_once("ErrImagePull: ").map_or(said, |(_, cause)| cause);
         // The image's own name must not decide.
@@ -157,7 +156,7 @@ impl Container<'_> {
 
     /// The node's message names a missing object, so this rule reads no Secret.
     fn cannot_start(&self, said: &str) -> Finding {
-        let (name, scope) = (self.name, scope(self.pod));
+        let (name, scope) = (self.name, scope(self.pod.json()));
         for (kind, create) in [("Secret", "secret generic"), ("ConfigMap", "configmap")] {
             let lower = kind.to_lowercase();
             let missing =
@@ -186,7 +185,7 @@ impl Container<'_> {
     }
 
     fn running(&self) -> Finding {
-        let probe = if self.status["started"] == true { "readiness" } else { "startup" };
+        let probe = if self.status.started() == Some(true) { "readiness" } else { "startup" };
         let Some(failure) = self.probe_failure(probe) else {
             return Finding::waiting(format!("Container {} runs and is not ready yet.", self.name));
         };
@@ -198,31 +197,36 @@ impl Container<'_> {
 
     fn probe_failure(&self, kind: &str) -> Option<String> {
         let mut failures =
-            events_of(self.status, self.events).filter(|event| event["reason"] == "Unhealthy").map(message);
+            events_of(self.status, self.events).filter(|event| event.reason() == "Unhealthy").map(Event::said);
         failures.find(|said| said.to_lowercase().contains(&format!("{kind} probe"))).map(|said| format!("{said}."))
     }
 
     /// `readiness probe (GET /healthz on port 80)`
     fn probe(&self, kind: &str) -> String {
-        let probe = &self.spec[format!("{kind}Probe")];
-        let action = match (probe.get("httpGet"), probe.get("tcpSocket").or(probe.get("grpc"))) {
-            (Some(get), _) => format!("GET {} on port {}", text(&get["path"]), get["port"]),
-            (None, Some(socket)) => format!("port {}", socket["port"]),
-            (None, None) => items(&probe["exec"]["command"]).map(text).collect::<Vec<_>>().join(" "),
+        let probe = match kind {
+            "startup" => self.spec.startup_probe(),
+            "liveness" => self.spec.liveness_probe(),
+            _ => self.spec.readiness_probe(),
+        };
+        let action = match (probe.http_get().present(), probe.tcp_socket().present(), probe.grpc().present()) {
+            (Some(get), ..) => format!("GET {} on port {}", get.path(), get.port()),
+            (_, Some(socket), _) => format!("port {}", socket.port()),
+            (.., Some(grpc)) => format!("port {}", grpc.port()),
+            _ => probe.exec().command().collect::<Vec<_>>().join(" "),
         };
         format!("{kind} probe ({action})")
     }
 
-    fn ended(&self, end: &Value) -> Finding {
+    fn ended(&self, end: ContainerStateTerminated<'_>) -> Finding {
         let name = self.name;
-        match text(&end["reason"]) {
-            "OOMKilled" if message(end).starts_with("the node's") => {
-                Finding::failing(format!("Container {name} ran out of memory: {}.", message(end)))
+        match end.reason() {
+            "OOMKilled" if end.said().starts_with("the node's") => {
+                Finding::failing(format!("Container {name} ran out of memory: {}.", end.said()))
                     .detail("The node ends the guest that is furthest above its memory request.")
                     .advise("Set resources.requests.memory to the program's need, or make the program use less.")
             }
             "OOMKilled" => {
-                let limit = self.spec["resources"]["limits"]["memory"].as_str();
+                let limit = StringMap(self.spec.resources().limits().json()).get("memory");
                 let limit = limit.map_or_else(|| "the node allows".into(), |limit| format!("its limit of {limit}"));
                 Finding::failing(format!("Container {name} ran out of memory: it needs more than {limit}."))
                     .advise("Raise resources.limits.memory, or make the program use less.")
@@ -230,18 +234,18 @@ impl Container<'_> {
             "FuelExhausted" => Finding::failing(format!("Container {name} used up its limit of instructions."))
                 .advise("Raise coracle.dev/fuel, or look for an endless loop."),
             RESTARTING_ALL => self.restarted_with_all(end),
-            "StartError" => self.cannot_start(message(end)),
-            "ContainerStatusUnknown" => Finding::failing(format!("The node lost container {name}: {}.", message(end))),
+            "StartError" => self.cannot_start(end.said()),
+            "ContainerStatusUnknown" => Finding::failing(format!("The node lost container {name}: {}.", end.said())),
             _ => self.killed(end).unwrap_or_else(|| self.exited(end)),
         }
     }
 
     /// One container's exit restarts the pod, and the node kills the others. The Event names that container; without it, the rules do.
-    fn restarted_with_all(&self, end: &Value) -> Finding {
-        let (name, code) = (self.name, number(&end["exitCode"]));
-        let is_cause = match self.events.iter().find(|event| event["reason"] == RESTARTING_ALL) {
-            Some(event) => events_of(self.status, std::slice::from_ref(event)).next().is_some(),
-            None => items(&self.spec["restartPolicyRules"]).any(|rule| rule["action"] == "RestartAllContainers"),
+    fn restarted_with_all(&self, end: ContainerStateTerminated<'_>) -> Finding {
+        let (name, code) = (self.name, end.exit_code());
+        let is_cause = match self.events.iter().map(Event).find(|event| event.reason() == RESTARTING_ALL) {
+            Some(event) => events_of(self.status, std::slice::from_ref(event.json())).next().is_some(),
+            None => self.spec.restart_policy_rules().any(|rule| rule.action() == "RestartAllContainers"),
         };
         if !is_cause {
             return Finding::waiting(format!("Container {name} restarts because of another container's restart rule."));
@@ -251,17 +255,17 @@ impl Container<'_> {
     }
 
     /// The node ended the instance because of a probe or a hook.
-    fn killed(&self, end: &Value) -> Option<Finding> {
+    fn killed(&self, end: ContainerStateTerminated<'_>) -> Option<Finding> {
         // A node limits the rate of a pod's Events, so the last kill may have none. Then the exit code must fit a stop.
-        let was_stopped = matches!(number(&end["exitCode"]), 0 | 137 | 143);
+        let was_stopped = matches!(end.exit_code(), 0 | 137 | 143);
         let kill = events_of(self.status, self.events)
-            .find(|event| event["reason"] == "Killing")
-            .filter(|event| was_stopped || time(&event["lastTimestamp"]) > time(&end["startedAt"]))?;
-        if message(kill).contains("PostStartHook") {
+            .find(|event| event.reason() == "Killing")
+            .filter(|event| was_stopped || event.last_timestamp() > end.started_at())?;
+        if kill.said().contains("PostStartHook") {
             return Some(self.cannot_start("its postStart hook fails"));
         }
         let kind =
-            ["liveness", "startup"].into_iter().find(|kind| message(kill).contains(&format!("failed {kind} probe")))?;
+            ["liveness", "startup"].into_iter().find(|kind| kill.said().contains(&format!("failed {kind} probe")))?;
         let finding = Finding::failing(format!(
             "Container {} fails its {}, so the node kills it.",
             self.name,
@@ -271,42 +275,47 @@ impl Container<'_> {
         Some(self.probe_failure(kind).into_iter().fold(finding, Finding::detail))
     }
 
-    fn exited(&self, end: &Value) -> Finding {
-        let (container, code) = (self.name, number(&end["exitCode"]));
+    fn exited(&self, end: ContainerStateTerminated<'_>) -> Finding {
+        let (container, code) = (self.name, end.exit_code());
         if code == 0 {
             return Finding::failing(format!(
                 "Container {container} ends successfully, and its restart policy starts it again each time."
             ))
             .advise("Keep a server in the foreground. Run a program that ends as a Job.");
         }
-        let is_last = |log: &&Log| log.pod == name(self.pod) && log.container == container && log.parameter == "1";
+        let is_last =
+            |log: &&Log| log.pod == self.pod.metadata().name() && log.container == container && log.parameter == "1";
         let log = self.sight.logs.iter().find(is_last);
         let exits = format!("{container} exits with code {code}");
-        let finding = match (log.and_then(|log| telling_line(&log.lines)), end["message"].as_str()) {
-            (Some(line), said) => {
-                let finding = Finding::failing(format!("Container {exits} after it prints: {line}"));
-                said.map(|said| format!("Its termination message is: {said}"))
-                    .into_iter()
-                    .fold(finding, Finding::detail)
-            }
-            (None, Some(_)) => Finding::failing(format!("Container {exits}: {}.", message(end))),
-            (None, None) if log.is_some() => {
-                return Finding::unknown(format!("container {exits}, and its log is empty"))
-                    .advise("Look the code up in the program's manual, or make the program print its error.");
-            }
-            (None, None) => Finding::failing(format!("Container {exits}.")),
-        };
-        let command =
-            format!("coracle logs {}{} -c {container} --instance first", word(name(self.pod)), scope(self.pod));
+        let finding =
+            match (log.and_then(|log| telling_line(&log.lines)), Some(end.message()).filter(|said| !said.is_empty())) {
+                (Some(line), said) => {
+                    let finding = Finding::failing(format!("Container {exits} after it prints: {line}"));
+                    said.map(|said| format!("Its termination message is: {said}"))
+                        .into_iter()
+                        .fold(finding, Finding::detail)
+                }
+                (None, Some(_)) => Finding::failing(format!("Container {exits}: {}.", end.said())),
+                (None, None) if log.is_some() => {
+                    return Finding::unknown(format!("container {exits}, and its log is empty"))
+                        .advise("Look the code up in the program's manual, or make the program print its error.");
+                }
+                (None, None) => Finding::failing(format!("Container {exits}.")),
+            };
+        let command = format!(
+            "coracle logs {}{} -c {container} --instance first",
+            word(self.pod.metadata().name()),
+            scope(self.pod.json())
+        );
         finding.run("Read the whole log of the first failure.", command)
     }
 
     /// The instances whose logs the node may have, the oldest first.
     fn logs(&self) -> Vec<Log> {
-        let runs = self.status["state"]["running"].is_object();
-        let ended = number(&self.status["restartCount"]).saturating_add(i64::from(!runs));
+        let runs = self.status.state().running().exists();
+        let ended = self.status.restart_count().saturating_add(i64::from(!runs));
         let log = |parameter: &str, instance: &str| Log {
-            pod: name(self.pod).into(),
+            pod: self.pod.metadata().name().into(),
             container: self.name.into(),
             instance: instance.into(),
             parameter: parameter.into(),

@@ -1,11 +1,12 @@
 //! The answer to "why?": the cause that the rules of a kind find, with its history and logs.
 
+use coracle_api::typed::{AnyObject, CronJob, Job, Node, PersistentVolumeClaim, Pod, Service, Workload};
 use coracle_api::{ObjectKey, Status};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::finding::Finding;
-use crate::value::{line, text, title};
+use crate::value::{line, title};
 use crate::{Sight, claim, history, node, pod, service, workload};
 
 /// The kinds that have an explanation.
@@ -120,9 +121,9 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
     let subject = title(&object);
     involved.insert(0, object);
     let mut changes = Vec::new();
-    let pod = involved.iter().find(|object| object["kind"] == "Pod");
+    let pod = involved.iter().find(|object| AnyObject(object).kind() == "Pod");
     if let (Verdict::Failing | Verdict::Unknown, Some(pod)) = (verdict, pod) {
-        let found = history::changes(sight, pod);
+        let found = history::changes(sight, Pod(pod));
         // A configuration can only explain the failure of a program that has run.
         let suspects = found.review.filter(|_| !wanted.is_empty()).into_iter().chain(found.undo);
         let place = advice.len().min(1);
@@ -157,15 +158,16 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
 }
 
 pub(crate) fn find(sight: &Sight<'_>, object: &Value) -> Finding {
-    let rules = match text(&object["kind"]) {
+    let held = Finding::of_finalizers(object);
+    match (AnyObject(object).kind(), held) {
         // These two know more about their deletion than their finalizers say.
-        "Pod" => return pod::find(sight, object),
-        "PersistentVolumeClaim" => return claim::find(sight, object),
-        "Node" => node::find,
-        "Service" => service::find,
-        "Job" => workload::job,
-        "CronJob" => workload::cron_job,
-        _ => workload::replicated,
-    };
-    Finding::of_finalizers(object).unwrap_or_else(|| rules(sight, object))
+        ("Pod", _) => pod::find(sight, Pod(object)),
+        ("PersistentVolumeClaim", _) => claim::find(sight, PersistentVolumeClaim(object)),
+        (_, Some(held)) => held,
+        ("Node", _) => node::find(sight, Node(object)),
+        ("Service", _) => service::find(sight, Service(object)),
+        ("Job", _) => workload::job(sight, Job(object)),
+        ("CronJob", _) => workload::cron_job(sight, CronJob(object)),
+        _ => workload::replicated(sight, Workload(object)),
+    }
 }

@@ -1,8 +1,9 @@
 //! The result of one rule: a cause, and where its evidence is.
 
+use coracle_api::typed::AnyObject;
 use serde_json::Value;
 
-use crate::value::{is_deleted, items, line, target, text};
+use crate::value::{line, target};
 use crate::{Advice, Log, Verdict};
 
 #[derive(Debug)]
@@ -57,8 +58,9 @@ impl Finding {
 
     /// The finalizers that hold a deleted object.
     pub(crate) fn of_finalizers(object: &Value) -> Option<Self> {
-        let finalizers: Vec<&str> = items(&object["metadata"]["finalizers"]).map(text).collect();
-        (is_deleted(object) && !finalizers.is_empty()).then(|| {
+        let metadata = AnyObject(object).metadata();
+        let finalizers: Vec<&str> = metadata.finalizers().collect();
+        (metadata.deletion_timestamp().is_some() && !finalizers.is_empty()).then(|| {
             Self::waiting(format!("The deletion waits for the finalizers {}.", finalizers.join(", ")))
                 .run(
                     "Remove a finalizer only if its controller is gone for good.",

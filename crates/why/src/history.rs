@@ -8,12 +8,15 @@ use std::time::Duration;
 use coracle_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, NODES, REPLICA_SETS, SECRETS, STATEFUL_SETS,
 };
+use coracle_api::typed::{
+    AnyObject, ControllerRevision, Event, ManagedFieldsEntry, Node, Pod, PodSpec, READY, Workload,
+};
 use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
 use crate::sight::whole;
-use crate::value::{condition, items, line, message, name, namespace, number, target, text, time, title};
-use crate::{Advice, Moment, Sight, container};
+use crate::value::{Reported, line, name, namespace, target, title};
+use crate::{Advice, Moment, Sight};
 
 /// How many entries a timeline has: its beginning, with the first failure, and its end.
 const TIMELINE_MAX: usize = 20;
@@ -28,8 +31,8 @@ fn moment(at: Timestamp, object: &Value, text: &str, warning: bool) -> Moment {
     Moment { time: at.rfc3339(), object: title(object), text: line(text), warning }
 }
 
-fn first_seen(event: &Value) -> Option<Timestamp> {
-    time(&event["firstTimestamp"]).or_else(|| time(&event["metadata"]["creationTimestamp"]))
+fn first_seen(event: Event<'_>) -> Option<Timestamp> {
+    event.first_timestamp().or_else(|| event.metadata().creation_timestamp())
 }
 
 pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
@@ -37,37 +40,29 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
     for object in objects {
         let mut add =
             |at: Option<Timestamp>, text: &str, warning| moments.extend(at.map(|at| moment(at, object, text, warning)));
-        add(time(&object["metadata"]["creationTimestamp"]), "created", false);
+        add(AnyObject(object).metadata().creation_timestamp(), "created", false);
         let mut events = sight.events(object);
         // The name of an Event ends in the nanoseconds of its first occurrence.
         events.sort_by(|one, other| name(one).cmp(name(other)));
-        for event in &events {
-            let count = number(&event["count"]);
+        for event in events.iter().map(Event) {
+            let count = event.count();
             let repeats = if count > 1 { format!(" (x{count})") } else { String::new() };
             add(
                 first_seen(event),
-                &format!("{}{repeats}: {}", text(&event["reason"]), message(event)),
-                event["type"] == "Warning",
+                &format!("{}{repeats}: {}", event.reason(), event.said()),
+                event.r#type() == "Warning",
             );
         }
-        for status in container::statuses(object).take(EXAMINED_MAX) {
-            for end in [&status["lastState"]["terminated"], &status["state"]["terminated"]] {
-                let said = format!(
-                    "container {} ended with code {} ({})",
-                    text(&status["name"]),
-                    end["exitCode"],
-                    text(&end["reason"])
-                );
-                add(time(&end["finishedAt"]), &said, end["exitCode"] != 0);
+        for status in Pod(object).status().init_and_main_statuses().take(EXAMINED_MAX) {
+            for end in [status.last_state().terminated(), status.state().terminated()] {
+                let said =
+                    format!("container {} ended with code {} ({})", status.name(), end.exit_code(), end.reason());
+                add(end.finished_at(), &said, end.exit_code() != 0);
             }
         }
-        for kind in ["Ready", "Available", "Complete"] {
-            let found = condition(object, kind);
-            add(
-                time(&found["lastTransitionTime"]),
-                &format!("{kind} became {}", text(&found["status"])),
-                found["status"] != "True",
-            );
+        for kind in [READY, "Available", "Complete"] {
+            let found = AnyObject(object).conditions().of_type(kind);
+            add(found.last_transition_time(), &format!("{kind} became {}", found.status()), !found.is_true());
         }
     }
     moments.sort_by(|one, other| one.time.cmp(&other.time));
@@ -88,10 +83,16 @@ pub(crate) struct Changes {
     pub(crate) undo: Option<Advice>,
 }
 
-pub(crate) fn changes(sight: &Sight<'_>, pod: &Value) -> Changes {
-    let warned = sight.events(pod).iter().filter(|event| event["type"] == "Warning").filter_map(first_seen).min();
-    let ready = condition(pod, "Ready");
-    let unready = time(&ready["lastTransitionTime"]).filter(|_| ready["status"] != "True");
+pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
+    let warned = sight
+        .events(pod.json())
+        .iter()
+        .map(Event)
+        .filter(|event| event.r#type() == "Warning")
+        .filter_map(first_seen)
+        .min();
+    let ready = pod.status().ready();
+    let unready = ready.last_transition_time().filter(|_| !ready.is_true());
     let began = warned.into_iter().chain(unready).min().unwrap_or(sight.now);
     let mut changes = Changes::default();
     // Returns whether the change is suspect.
@@ -107,16 +108,14 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: &Value) -> Changes {
         ));
         at <= began
     };
-    for (resource, fields) in [
-        (CONFIG_MAPS, ["configMap", "configMapRef", "configMapKeyRef"]),
-        (SECRETS, ["secret", "secretRef", "secretKeyRef"]),
-    ] {
-        for source in references(pod, fields).into_iter().take(EXAMINED_MAX) {
-            let Ok(Some(source)) = sight.object(resource.clone(), namespace(pod), source) else { continue };
-            let writes = items(&source["metadata"]["managedFields"]);
-            let last = writes.max_by_key(|write| time(&write["time"])).unwrap_or(&Value::Null);
-            let at = time(&last["time"]).filter(|at| Some(*at) > time(&source["metadata"]["creationTimestamp"]));
-            if add(at, &source, &format!("changed by {}", text(&last["manager"]))) {
+    let names: [BTreeSet<_>; 2] = [pod.spec().config_map_names().collect(), pod.spec().secret_names().collect()];
+    for (resource, names) in [CONFIG_MAPS, SECRETS].into_iter().zip(names) {
+        for source in names.into_iter().take(EXAMINED_MAX) {
+            let Ok(Some(source)) = sight.object(resource.clone(), pod.metadata().namespace(), source) else { continue };
+            let writes = AnyObject(&source).metadata().managed_fields();
+            let last = writes.max_by_key(|write| write.time()).unwrap_or(ManagedFieldsEntry(&Value::Null));
+            let at = last.time().filter(|at| Some(*at) > AnyObject(&source).metadata().creation_timestamp());
+            if add(at, &source, &format!("changed by {}", last.manager())) {
                 let text = format!("Check the last change of {}.", title(&source));
                 changes.review = Some(Advice { text, command: Some(format!("kubectl edit {}", target(&source))) });
             }
@@ -125,54 +124,41 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: &Value) -> Changes {
     if let Some((workload, before, own)) = revisions(sight, pod) {
         let difference = difference(template(&before), template(&own));
         let change = format!("revision {} {}", revision(&own), difference.as_deref().unwrap_or("restarted the pods"));
-        if add(time(&own["metadata"]["creationTimestamp"]), &workload, &change) && difference.is_some() {
+        if add(AnyObject(&own).metadata().creation_timestamp(), &workload, &change) && difference.is_some() {
             let command = format!("kubectl rollout undo {} --to-revision={}", target(&workload), revision(&before));
             changes.undo = Some(Advice { text: "Or go back to the revision before.".into(), command: Some(command) });
         }
     }
-    if let Ok(Some(node)) = sight.object(NODES, "", text(&pod["spec"]["nodeName"])) {
-        let (ready, created) = (condition(&node, "Ready"), time(&node["metadata"]["creationTimestamp"]));
-        let at = time(&ready["lastTransitionTime"]).filter(|at| Some(*at - NODE_START) > created);
-        add(at, &node, &format!("Ready became {}", text(&ready["status"])));
+    if let Ok(Some(node)) = sight.object(NODES, "", pod.spec().node_name()) {
+        let (ready, created) = (Node(&node).ready(), Node(&node).metadata().creation_timestamp());
+        let at = ready.last_transition_time().filter(|at| Some(*at - NODE_START) > created);
+        add(at, &node, &format!("Ready became {}", ready.status()));
     }
     changes.moments.sort_by(|one, other| one.time.cmp(&other.time));
     changes
 }
 
-/// The names that a pod's volumes, `envFrom` and `env` have under these three fields.
-fn references<'a>(pod: &'a Value, [volume, all, one]: [&str; 3]) -> BTreeSet<&'a str> {
-    let mut found = Vec::new();
-    for source in items(&pod["spec"]["volumes"]) {
-        found.extend(items(&source["projected"]["sources"]).chain([source]).map(|source| &source[volume]));
-    }
-    for container in container::specs(pod) {
-        found.extend(items(&container["envFrom"]).map(|source| &source[all]));
-        found.extend(items(&container["env"]).map(|variable| &variable["valueFrom"][one]));
-    }
-    found.into_iter().filter_map(|source| source["name"].as_str().or(source["secretName"].as_str())).collect()
-}
-
 fn controller(sight: &Sight<'_>, object: &Value) -> Option<Value> {
-    let owner = items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)?;
-    let resource = match text(&owner["kind"]) {
+    let owner = AnyObject(object).metadata().owner_references().find(|owner| owner.controller() == Some(true))?;
+    let resource = match owner.kind() {
         "ReplicaSet" => REPLICA_SETS,
         "Deployment" => DEPLOYMENTS,
         "StatefulSet" => STATEFUL_SETS,
         "DaemonSet" => DAEMON_SETS,
         _ => return None,
     };
-    sight.object(resource, namespace(object), text(&owner["name"])).ok()?
+    sight.object(resource, namespace(object), owner.name()).ok()?
 }
 
 /// A pod's workload, the revision before the pod's, and the pod's own. Revisions are ReplicaSets or ControllerRevisions.
-fn revisions(sight: &Sight<'_>, pod: &Value) -> Option<(Value, Value, Value)> {
-    let owner = controller(sight, pod)?;
-    let (workload, resource, label) = if owner["kind"] == "ReplicaSet" {
+fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
+    let owner = controller(sight, pod.json())?;
+    let (workload, resource, label) = if AnyObject(&owner).kind() == "ReplicaSet" {
         (controller(sight, &owner)?, REPLICA_SETS, "pod-template-hash")
     } else {
         (owner, CONTROLLER_REVISIONS, "controller-revision-hash")
     };
-    let hash = pod["metadata"]["labels"][label].as_str()?;
+    let hash = pod.metadata().labels().get(label)?;
     let mut all: Vec<Value> =
         sight.owned(resource, &workload).iter().rev().take(EXAMINED_MAX).map(|one| whole(one)).collect();
     all.sort_by_key(revision);
@@ -182,29 +168,33 @@ fn revisions(sight: &Sight<'_>, pod: &Value) -> Option<(Value, Value, Value)> {
 }
 
 fn revision(object: &Value) -> i64 {
-    let annotation = text(&object["metadata"]["annotations"]["deployment.kubernetes.io/revision"]);
-    object["revision"].as_i64().or(annotation.parse().ok()).unwrap_or(0)
+    let annotation = AnyObject(object).metadata().annotations().get("deployment.kubernetes.io/revision");
+    let revision = ControllerRevision(object);
+    if revision.data().is_null() {
+        annotation.and_then(|text| text.parse().ok()).unwrap_or(0)
+    } else {
+        revision.revision()
+    }
 }
 
-fn template(revision: &Value) -> &Value {
-    &revision.get("data").unwrap_or(revision)["spec"]["template"]
+fn template(revision: &Value) -> PodSpec<'_> {
+    let data = ControllerRevision(revision).data();
+    Workload(if data.is_null() { revision } else { data }).spec().template().spec()
 }
 
 /// The first difference between the specs of two templates. It shows no value but an image.
-fn difference(before: &Value, after: &Value) -> Option<String> {
+fn difference(before: PodSpec<'_>, after: PodSpec<'_>) -> Option<String> {
     let fields = |old: &Value, new: &Value| {
         let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys().map(String::as_str));
         let changed: BTreeSet<&str> = keys.filter(|key| old[key] != new[key]).collect();
         Vec::from_iter(changed).join(", ")
     };
-    let mut pairs = container::specs(before).zip(container::specs(after));
-    match pairs.find(|(old, new)| old["name"] == new["name"] && old != new) {
-        Some((old, new)) if old["image"] != new["image"] => {
-            Some(format!("changed the image from {} to {}", text(&old["image"]), text(&new["image"])))
+    let mut pairs = before.init_and_main_containers().zip(after.init_and_main_containers());
+    match pairs.find(|(old, new)| old.name() == new.name() && old != new) {
+        Some((old, new)) if old.image() != new.image() => {
+            Some(format!("changed the image from {} to {}", old.image(), new.image()))
         }
-        Some((old, new)) => Some(format!("changed {} of container {}", fields(old, new), text(&new["name"]))),
-        None => {
-            (before["spec"] != after["spec"]).then(|| format!("changed {}", fields(&before["spec"], &after["spec"])))
-        }
+        Some((old, new)) => Some(format!("changed {} of container {}", fields(old.json(), new.json()), new.name())),
+        None => (before != after).then(|| format!("changed {}", fields(before.json(), after.json()))),
     }
 }

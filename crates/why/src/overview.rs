@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use coracle_api::resources::{NAMESPACES, NODES, PODS, SERVICES};
+use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object};
+use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::explanation::find;
 use crate::sight::whole;
-use crate::value::{items, text, title};
+use crate::value::{namespace, title};
 use crate::{Members, Sight, Verdict, pod};
 
 /// How many nodes and pods in trouble an overview explains, each.
@@ -114,7 +116,7 @@ pub fn overview(sight: &Sight<'_>, namespace: &str, machine: Option<Machine>) ->
     Overview {
         now: sight.now.rfc3339(),
         version: env!("CARGO_PKG_VERSION").into(),
-        created: system["metadata"]["creationTimestamp"].as_str().map(str::to_owned),
+        created: AnyObject(&system).metadata().creation_timestamp().map(Timestamp::rfc3339),
         members: sight.members.cloned(),
         machine,
         nodes: sight.list(NODES, "").ok().map(|nodes| tally(sight, nodes, is_healthy)),
@@ -129,7 +131,7 @@ fn tally(sight: &Sight<'_>, mut objects: Vec<&Arc<Object>>, is_well: impl Fn(&Ob
     objects.retain(|object| !is_well(object));
     let unwell = objects.iter().take(UNWELL_MAX).map(|object| {
         let object = whole(object);
-        let namespace = object["metadata"]["namespace"].as_str().map(str::to_owned);
+        let namespace = Some(namespace(&object).to_owned()).filter(|namespace| !namespace.is_empty());
         Unwell { subject: title(&object), namespace, cause: find(sight, &object).cause }
     });
     Tally { total, well: total - objects.len(), unwell: unwell.collect() }
@@ -137,13 +139,13 @@ fn tally(sight: &Sight<'_>, mut objects: Vec<&Arc<Object>>, is_well: impl Fn(&Ob
 
 fn node_ports(service: &Object) -> Vec<NodePort> {
     let (key, service) = (service.key(), service.fields(Fields::Only(&[("spec", Fields::All)])));
-    let ports = items(&service["spec"]["ports"]).filter_map(|port| {
+    let ports = Service(&service).spec().ports().filter_map(|port| {
         let (namespace, name) = (key.namespace.to_string(), key.name.to_string());
         Some(NodePort {
             namespace,
             name,
-            protocol: text(&port["protocol"]).into(),
-            port: port["nodePort"].as_u64()?.try_into().ok()?,
+            protocol: port.protocol().into(),
+            port: port.node_port().try_into().ok().filter(|port| *port > 0)?,
         })
     });
     ports.collect()

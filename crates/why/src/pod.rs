@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS};
+use coracle_api::typed::{ContainerStatus, Event, Node, PersistentVolumeClaim, Pod, PodSchedulingGate, StringMap};
 use coracle_api::{Fields, Object, storage};
 use serde_json::Value;
 
 use crate::finding::{Finding, Weight};
 use crate::sight::whole;
-use crate::value::{
-    condition, counted, is_deleted, items, message, name, namespace, number, pairs, scope, target, text, word,
-};
+use crate::value::{Reported, counted, name, pairs, scope, target, word};
 use crate::{Sight, Verdict, claim, container, node};
 
 /// How many pods in trouble are examined for one workload or Service, among the deleted ones and among the others.
@@ -20,47 +19,49 @@ const CLAIMS_MAX: usize = 16;
 
 /// Whether a pod needs no explanation. The check reads no other object, so it suits all pods of a cluster.
 pub(crate) fn is_well(sight: &Sight<'_>, object: &Object) -> bool {
-    let pod = object.fields(Fields::Only(&[("status", Fields::All)]));
-    pod["status"]["phase"] == "Succeeded"
-        || (condition(&pod, "Ready")["status"] == "True"
-            && object.metadata().deletion_timestamp.is_none()
+    let fields = object.fields(Fields::Only(&[("status", Fields::All)]));
+    let pod = Pod(&fields);
+    pod.status().phase() == "Succeeded"
+        || (pod.is_ready()
+            && !object.is_terminating()
             && sight.away(object.attribute("spec.nodeName")).is_none()
-            && !container::statuses(&pod).any(|status| container::is_between_crashes(sight, status)))
+            && !pod.status().init_and_main_statuses().any(|status| container::is_between_crashes(sight, status)))
 }
 
 /// The finding that explains most about these pods. Later pods count first.
 pub(crate) fn worst(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding> {
     let troubled = |deleted: bool| {
-        let pods = pods.iter().rev().filter(move |pod| pod.metadata().deletion_timestamp.is_some() == deleted);
+        let pods = pods.iter().rev().filter(move |pod| pod.is_terminating() == deleted);
         pods.filter(|pod| !is_well(sight, pod)).take(EXAMINED_MAX)
     };
     let findings = troubled(false).chain(troubled(true)).map(|pod| {
         let pod = whole(pod);
-        find(sight, &pod).detail(format!("This is about pod {}.", name(&pod))).involving(pod)
+        find(sight, Pod(&pod)).detail(format!("This is about pod {}.", name(&pod))).involving(pod)
     });
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
 }
 
-pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
-    let (status, node) = (&pod["status"], text(&pod["spec"]["nodeName"]));
-    let has_ended = status["phase"] == "Succeeded" || status["phase"] == "Failed";
+pub(crate) fn find(sight: &Sight<'_>, pod: Pod<'_>) -> Finding {
+    let (status, node) = (pod.status(), pod.spec().node_name());
+    let has_ended = pod.is_terminal();
     if !has_ended && let Some(finding) = without_node(sight, node) {
         return finding;
     }
-    let events = sight.events(pod);
-    if is_deleted(pod) {
+    let events = sight.events(pod.json());
+    if pod.metadata().deletion_timestamp().is_some() {
         return deletion(pod, &events);
     }
-    if status["phase"] == "Succeeded" {
+    if status.phase() == "Succeeded" {
         return Finding::healthy("The pod has completed.");
     }
-    if has_ended && let Some(reason) = status["reason"].as_str() {
-        return Finding::failing(format!("The node ended the pod ({reason}): {}.", message(status))).run(
+    if has_ended && !status.reason().is_empty() {
+        let reason = status.reason();
+        return Finding::failing(format!("The node ended the pod ({reason}): {}.", status.said())).run(
             "Remove the cause, then delete the pod: it never starts again.",
-            format!("kubectl delete {}", target(pod)),
+            format!("kubectl delete {}", target(pod.json())),
         );
     }
-    if status["phase"] == "Pending"
+    if status.phase() == "Pending"
         && let Some(finding) = without_claim(sight, pod, &events)
     {
         return finding;
@@ -71,52 +72,55 @@ pub(crate) fn find(sight: &Sight<'_>, pod: &Value) -> Finding {
     if let Some(finding) = container::worst(sight, pod, &events) {
         return finding;
     }
-    let ready = condition(pod, "Ready");
-    if ready["status"] == "True" {
+    let ready = pod.status().ready();
+    if ready.is_true() {
         let finding = Finding::healthy(format!("The pod is ready on node {node}."));
-        let Some(restarted) = container::statuses(pod).find(|status| number(&status["restartCount"]) > 0) else {
+        let Some(restarted) = pod.status().init_and_main_statuses().find(|status| status.restart_count() > 0) else {
             return finding;
         };
-        let times = counted(number(&restarted["restartCount"]), "time");
-        return finding.detail(format!("Container {} has restarted {times}.", text(&restarted["name"])));
+        let times = counted(restarted.restart_count(), "time");
+        return finding.detail(format!("Container {} has restarted {times}.", restarted.name()));
     }
-    if ready["reason"] == "ReadinessGatesNotReady" {
-        return Finding::waiting(format!("A readiness gate holds the pod: {}.", message(ready)))
+    if ready.reason() == "ReadinessGatesNotReady" {
+        return Finding::waiting(format!("A readiness gate holds the pod: {}.", ready.said()))
             .advise("Check the controller that sets this condition.");
     }
-    if ready.is_null() && !has_ended {
+    if !ready.exists() && !has_ended {
         return Finding::waiting(format!("Node {node} has not reported on the pod yet."));
     }
     Finding::unknown("the pod is not ready, and no container reports a fault")
-        .run("Read the pod's whole status.", format!("kubectl get {} -o yaml", target(pod)))
+        .run("Read the pod's whole status.", format!("kubectl get {} -o yaml", target(pod.json())))
 }
 
 fn without_node(sight: &Sight<'_>, name: &str) -> Option<Finding> {
     match sight.object(NODES, "", name) {
         _ if name.is_empty() => None,
-        Ok(Some(node)) => Some(node::outage(sight, name, &node)?.involving(node)),
+        Ok(Some(node)) => Some(node::outage(sight, name, Node(&node))?.involving(node)),
         Ok(None) => Some(
             Finding::failing(format!("The pod is bound to node {name}, which does not exist."))
                 .run("Name another node in spec.nodeName, or none.", "kubectl get nodes"),
         ),
-        Err(_) => node::outage(sight, name, &Value::Null),
+        Err(_) => node::outage(sight, name, Node(&Value::Null)),
     }
 }
 
-fn deletion(pod: &Value, events: &[Value]) -> Finding {
-    let mut running = container::statuses(pod).filter(|status| status["state"]["running"].is_object()).peekable();
+fn deletion(pod: Pod<'_>, events: &[Value]) -> Finding {
+    let mut running =
+        pod.status().init_and_main_statuses().filter(|status| status.state().running().exists()).peekable();
     if running.peek().is_none()
-        && let Some(finding) = Finding::of_finalizers(pod)
+        && let Some(finding) = Finding::of_finalizers(pod.json())
     {
         return finding;
     }
-    let grace = number(&pod["metadata"]["deletionGracePeriodSeconds"]);
-    let lingers = |status: &&Value| container::events_of(status, events).any(|event| event["reason"] == "StillRunning");
+    let grace = pod.metadata().deletion_grace_period_seconds().unwrap_or(0);
+    let lingers = |status: &ContainerStatus<'_>| {
+        container::events_of(*status, events).any(|event| event.reason() == "StillRunning")
+    };
     let Some(status) = running.find(lingers) else {
         return Finding::waiting(format!("The pod is stopping, with a grace period of {grace}s."))
             .weighs(Weight::Leaving);
     };
-    let name = text(&status["name"]);
+    let name = status.name();
     Finding::waiting(format!(
         "Container {name} still runs after SIGTERM, so the node waits out its grace period of {grace}s."
     ))
@@ -124,33 +128,34 @@ fn deletion(pod: &Value, events: &[Value]) -> Finding {
         "The first process of a container ignores SIGTERM unless it has a handler, and a shell does not pass it on.",
     )
     .advise("Make the program end on SIGTERM, or lower terminationGracePeriodSeconds.")
-    .run("Kill this pod now.", format!("kubectl delete {} --now", target(pod)))
+    .run("Kill this pod now.", format!("kubectl delete {} --now", target(pod.json())))
     .weighs(Weight::Lingering)
 }
 
-fn without_claim(sight: &Sight<'_>, pod: &Value, events: &[Value]) -> Option<Finding> {
+fn without_claim(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
     let claims =
-        items(&pod["spec"]["volumes"]).filter_map(|volume| Some((storage::claim_name(name(pod), volume)?, volume)));
+        pod.spec().volumes().filter_map(|volume| Some((storage::claim_name(pod.metadata().name(), volume)?, volume)));
     claims.take(CLAIMS_MAX).find_map(|(name, volume)| {
-        let Some(claim) = sight.object(PERSISTENT_VOLUME_CLAIMS, namespace(pod), &name).ok()? else {
-            if volume["ephemeral"].is_object() {
+        let Some(claim) = sight.object(PERSISTENT_VOLUME_CLAIMS, pod.metadata().namespace(), &name).ok()? else {
+            if volume.ephemeral().exists() {
                 return Some(without_ephemeral_claim(&name, events));
             }
             return Some(
                 Finding::failing(format!("The pod needs the PersistentVolumeClaim {name}, which does not exist."))
-                    .run("Create the claim, or name an existing one.", format!("kubectl get pvc{}", scope(pod))),
+                    .run("Create the claim, or name an existing one.", format!("kubectl get pvc{}", scope(pod.json()))),
             );
         };
-        Some(claim::find(sight, &claim).involving(claim)).filter(|finding| finding.verdict == Verdict::Failing)
+        Some(claim::find(sight, PersistentVolumeClaim(&claim)).involving(claim))
+            .filter(|finding| finding.verdict == Verdict::Failing)
     })
 }
 
 /// A controller creates this claim. The pod would refuse a claim that the user creates.
 fn without_ephemeral_claim(name: &str, events: &[Value]) -> Finding {
-    let Some(refusal) = events.iter().find(|event| event["reason"] == "FailedBinding") else {
+    let Some(refusal) = events.iter().map(Event).find(|event| event.reason() == "FailedBinding") else {
         return Finding::waiting(format!("The controller has not created the ephemeral claim {name} yet."));
     };
-    Finding::failing(format!("The API server refuses the claim {name}: {}.", message(refusal)))
+    Finding::failing(format!("The API server refuses the claim {name}: {}.", refusal.said()))
         .advise("Correct the volumeClaimTemplate, or the object that this message names.")
 }
 
@@ -176,31 +181,32 @@ const REFUSALS: [(&str, &str, &str); 8] = [
 ];
 
 /// The pressure of a node, where taints alone keep the pod from every node. A toleration would be the wrong remedy then.
-fn without_room(sight: &Sight<'_>, pod: &Value) -> Option<Finding> {
-    let scheduled = condition(pod, "PodScheduled");
-    let said = message(scheduled).split(". preemption:").next().unwrap_or_default();
+fn without_room(sight: &Sight<'_>, pod: Pod<'_>) -> Option<Finding> {
+    let scheduled = pod.status().conditions().of_type("PodScheduled");
+    let said = scheduled.said().split(". preemption:").next().unwrap_or_default();
     let (part, ..) = REFUSALS.iter().find(|(part, ..)| said.contains(part))?;
     if *part != "untolerated taint" || said.contains("Insufficient ") {
         return None;
     }
     let nodes = sight.list(NODES, "").ok()?;
-    let finding = nodes.iter().take(EXAMINED_MAX).find_map(|node| node::fault(&whole(node)))?;
+    let finding = nodes.iter().take(EXAMINED_MAX).find_map(|node| node::fault(Node(&whole(node))))?;
     Some(finding.detail(format!("The scheduler says: {said}.")).weighs(Weight::Crowded))
 }
 
-fn unscheduled(pod: &Value) -> Finding {
-    let (spec, scheduled) = (&pod["spec"], condition(pod, "PodScheduled"));
-    if let Some(gate) = spec["schedulingGates"][0]["name"].as_str() {
+fn unscheduled(pod: Pod<'_>) -> Finding {
+    let (spec, scheduled) = (pod.spec(), pod.status().conditions().of_type("PodScheduled"));
+    if let Some(gate) = spec.scheduling_gates().next().map(PodSchedulingGate::name) {
         return Finding::waiting(format!("The scheduling gate {gate} holds the pod."));
     }
-    if scheduled.is_null() {
-        return Finding::waiting(format!("The scheduler {} has not placed the pod yet.", text(&spec["schedulerName"])));
+    if !scheduled.exists() {
+        return Finding::waiting(format!("The scheduler {} has not placed the pod yet.", spec.scheduler_name()));
     }
-    let said = message(scheduled).split(". preemption:").next().unwrap_or_default();
+    let said = scheduled.said().split(". preemption:").next().unwrap_or_default();
     let finding = if let Some((_, rest)) = said.split_once("Insufficient ") {
         let resource = word(rest.split([',', ' ']).next().unwrap_or_default().trim_end_matches('.'));
-        let containers = items(&spec["containers"]);
-        let asked: Vec<&str> = containers.filter_map(|one| one["resources"]["requests"][resource].as_str()).collect();
+        let containers = spec.containers();
+        let asked: Vec<&str> =
+            containers.filter_map(|one| StringMap(one.resources().requests().json()).get(resource)).collect();
         let asked =
             if asked.is_empty() { String::new() } else { format!(", whose containers request {}", asked.join(" + ")) };
         Finding::failing(format!("No node has enough free {resource} for the pod{asked}.")).run(
@@ -208,7 +214,7 @@ fn unscheduled(pod: &Value) -> Finding {
             "kubectl describe nodes",
         )
     } else if let Some((part, cause, remedy)) = REFUSALS.iter().find(|(part, ..)| said.contains(part)) {
-        let selector = pairs(&spec["nodeSelector"]);
+        let selector = pairs(spec.node_selector());
         let selector =
             if part.ends_with("selector") && !selector.is_empty() { format!(" ({selector})") } else { String::new() };
         Finding::failing(format!("{cause}{selector}.")).run(remedy, "kubectl describe nodes")

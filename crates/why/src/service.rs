@@ -4,26 +4,27 @@ use std::collections::BTreeSet;
 
 use coracle_api::LabelSelector;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, PODS};
-use serde_json::Value;
+use coracle_api::typed::{Container, EndpointSlice, Event, Pod, SERVICE_NAME_LABEL, Service, ServicePort, Workload};
+use serde_json::{Value, json};
 
 use crate::finding::Finding;
 use crate::sight::whole;
-use crate::value::{counted, items, message, name, namespace, pairs, scope, target, text};
-use crate::{Sight, container, pod, workload};
+use crate::value::{Reported, counted, pairs, scope, target};
+use crate::{Sight, pod, workload};
 
 /// How many ready pods show the ports behind a Service.
 const SAMPLE_MAX: usize = 16;
 
-pub(crate) fn find(sight: &Sight<'_>, service: &Value) -> Finding {
-    let spec = &service["spec"];
-    if spec["type"] == "ExternalName" {
-        return Finding::healthy(format!("The Service is another name for {}.", text(&spec["externalName"])));
+pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
+    let spec = service.spec();
+    if spec.r#type() == "ExternalName" {
+        return Finding::healthy(format!("The Service is another name for {}.", spec.external_name()));
     }
-    let selector = LabelSelector::from_map(&spec["selector"]);
+    let selector = LabelSelector::from_map(spec.selector().json());
     if selector.is_everything() {
         return without_selector(sight, service);
     }
-    let Ok(mut pods) = sight.list(PODS, namespace(service)) else {
+    let Ok(mut pods) = sight.list(PODS, service.metadata().namespace()) else {
         return Finding::unknown("you may not list the pods behind the Service");
     };
     pods.retain(|pod| selector.matches(&pod.metadata().labels) && pod.attribute("status.phase") != "Succeeded");
@@ -41,59 +42,62 @@ pub(crate) fn find(sight: &Sight<'_>, service: &Value) -> Finding {
     wrong_port(service, &sample).unwrap_or_else(|| {
         let finding = Finding::healthy(format!("The Service leads to {}.", counted(ready.len(), "ready pod")));
         let other = worst.map(|other| format!("Another of its pods is not well: {}", other.cause));
-        let warning = sight.warning(service).map(|event| format!("Its last warning was: {}.", message(&event)));
+        let warning =
+            sight.warning(service.json()).map(|event| format!("Its last warning was: {}.", Event(&event).said()));
         other.into_iter().chain(warning).fold(finding, Finding::detail)
     })
 }
 
 /// The selector is wrong, unless it fits a Deployment that has scaled to zero.
-fn without_pods(sight: &Sight<'_>, service: &Value) -> Finding {
-    let selector = &service["spec"]["selector"];
+fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
+    let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
-        let labels = &deployment["spec"]["template"]["metadata"]["labels"];
-        selector.as_object().into_iter().flatten().all(|(key, value)| labels[key] == *value)
+        let labels = Workload(deployment).spec().template().metadata().labels();
+        selector.entries().all(|(key, value)| labels.get(key) == Some(value))
     };
     // A client of a headless Service starts no pod.
-    if service["spec"]["clusterIP"] != "None" {
-        let deployments = sight.list(DEPLOYMENTS, namespace(service)).unwrap_or_default();
+    if !service.is_headless() {
+        let deployments = sight.list(DEPLOYMENTS, service.metadata().namespace()).unwrap_or_default();
         let mut fitting = deployments.iter().map(|deployment| whole(deployment)).filter(is_selected);
-        if let Some(finding) = fitting.find_map(|deployment| workload::scaled_to_zero(&deployment)) {
+        if let Some(finding) = fitting.find_map(|deployment| workload::scaled_to_zero(Workload(&deployment))) {
             return finding;
         }
     }
     Finding::failing(format!("No pod has the labels {} that the Service selects.", pairs(selector))).run(
         "Compare the selector with the labels of the pods.",
-        format!("kubectl get pods{} --show-labels", scope(service)),
+        format!("kubectl get pods{} --show-labels", scope(service.json())),
     )
 }
 
 /// A program may listen on a port that its pod does not declare. So a number is suspect only where the pods declare others and no port fits.
-fn wrong_port(service: &Value, pods: &[Value]) -> Option<Finding> {
-    let ports = pods.iter().flat_map(container::specs).flat_map(|container| items(&container["ports"]));
-    let declared = ports.flat_map(|port| port.get("containerPort").into_iter().chain(port.get("name")));
-    let declared: BTreeSet<String> = declared.map(Value::to_string).collect();
-    let targets = items(&service["spec"]["ports"]).map(|port| &port["targetPort"]);
+fn wrong_port(service: Service<'_>, pods: &[Value]) -> Option<Finding> {
+    let ports = pods.iter().flat_map(|pod| Pod(pod).spec().init_and_main_containers()).flat_map(Container::ports);
+    let declared = ports.flat_map(|port| [json!(port.container_port()), json!(port.name())]);
+    let declared: BTreeSet<String> = declared.filter(|port| port != "").map(|port| port.to_string()).collect();
+    let targets = service.spec().ports().map(ServicePort::target_port);
     let (fitting, others): (Vec<&Value>, Vec<&Value>) = targets.partition(|port| declared.contains(&port.to_string()));
     let port = others.into_iter().find(|port| port.is_string() || (fitting.is_empty() && !declared.is_empty()))?;
     let declared = if declared.is_empty() { "no port".into() } else { Vec::from_iter(declared).join(", ") };
     let finding = Finding::failing(format!("The Service sends to port {port}, but its pods declare {declared}."));
-    Some(
-        finding.run(
-            "Set targetPort to the port that the program listens on.",
-            format!("kubectl edit {}", target(service)),
-        ),
-    )
+    Some(finding.run(
+        "Set targetPort to the port that the program listens on.",
+        format!("kubectl edit {}", target(service.json())),
+    ))
 }
 
-fn without_selector(sight: &Sight<'_>, service: &Value) -> Finding {
-    let Ok(mut slices) = sight.list(ENDPOINT_SLICES, namespace(service)) else {
+fn without_selector(sight: &Sight<'_>, service: Service<'_>) -> Finding {
+    let Ok(mut slices) = sight.list(ENDPOINT_SLICES, service.metadata().namespace()) else {
         return Finding::unknown("you may not list the EndpointSlices of the Service");
     };
     slices.retain(|slice| {
-        slice.metadata().labels.get("kubernetes.io/service-name").is_some_and(|of| of == name(service))
+        slice.metadata().labels.get(SERVICE_NAME_LABEL).is_some_and(|of| of == service.metadata().name())
     });
-    let is_ready = |endpoint: &&Value| endpoint["conditions"]["ready"] != false;
-    match slices.iter().map(|slice| items(&whole(slice)["endpoints"]).filter(is_ready).count()).sum::<usize>() {
+
+    match slices
+        .iter()
+        .map(|slice| EndpointSlice(&whole(slice)).endpoints().filter(|one| one.is_ready()).count())
+        .sum::<usize>()
+    {
         0 => Finding::failing("The Service has no selector and no ready endpoint.")
             .advise("Add spec.selector, or create an EndpointSlice for the Service."),
         ready => Finding::healthy(format!("The Service leads to {}.", counted(ready, "ready endpoint"))),

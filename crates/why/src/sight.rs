@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::{EVENTS, kind_of};
+use coracle_api::typed::{AnyObject, Event};
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::value::{line, name, namespace, text};
+use crate::value::{line, name, namespace};
 use crate::{Log, Member, Members, Role};
 
 /// How many of an object's Events count, the newest first.
@@ -94,7 +95,7 @@ impl<'a> Sight<'a> {
         if self.check(&key).is_err() {
             return Vec::new();
         }
-        let mut owned: Vec<_> = self.view.owned_by(&Uid::from(text(&owner["metadata"]["uid"]))).collect();
+        let mut owned: Vec<_> = self.view.owned_by(&Uid::from(AnyObject(owner).metadata().uid())).collect();
         owned.retain(|object| object.key().resource == key.resource && object.key().namespace == key.namespace);
         owned.sort_by_key(|object| object.metadata().creation_timestamp);
         owned
@@ -104,11 +105,11 @@ impl<'a> Sight<'a> {
     pub(crate) fn events(&self, object: &Value) -> Vec<Value> {
         let place = Some(namespace(object)).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
         // A kubelet writes its node's name in place of the uid.
-        let uids = [text(&object["metadata"]["uid"]), name(object), ""];
+        let uids = [AnyObject(object).metadata().uid(), name(object), ""];
         let mut events = self.list(EVENTS, place).unwrap_or_default();
         events.retain(|event| {
             event.attribute("involvedObject.name") == name(object)
-                && object["kind"] == event.attribute("involvedObject.kind")
+                && AnyObject(object).kind() == event.attribute("involvedObject.kind")
                 && uids.contains(&event.attribute("involvedObject.uid"))
         });
         events.sort_by_key(|event| event.revision());
@@ -117,7 +118,7 @@ impl<'a> Sight<'a> {
 
     /// The newest warning about an object.
     pub(crate) fn warning(&self, object: &Value) -> Option<Value> {
-        self.events(object).into_iter().find(|event| event["type"] == "Warning")
+        self.events(object).into_iter().find(|event| Event(event).r#type() == "Warning")
     }
 
     /// The member of a node, while it is away.

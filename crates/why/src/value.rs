@@ -1,42 +1,23 @@
-//! Reads fields of objects, and makes untrusted text safe for a terminal.
+//! Names objects in sentences and commands, and makes untrusted text safe for a terminal.
 
+use coracle_api::typed::{self, AnyObject, StringMap};
 use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
 /// The most characters of a sentence or a line of a log.
 const LINE_MAX: usize = 500;
 
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub(crate) fn number(value: &Value) -> i64 {
-    value.as_i64().unwrap_or(0)
-}
-
-pub(crate) fn items(value: &Value) -> std::slice::Iter<'_, Value> {
-    value.as_array().map(Vec::as_slice).unwrap_or_default().iter()
-}
-
-pub(crate) fn time(value: &Value) -> Option<Timestamp> {
-    Timestamp::parse(value.as_str()?).ok()
-}
-
 pub(crate) fn name(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
+    AnyObject(object).metadata().name()
 }
 
 pub(crate) fn namespace(object: &Value) -> &str {
-    text(&object["metadata"]["namespace"])
-}
-
-pub(crate) fn is_deleted(object: &Value) -> bool {
-    object["metadata"]["deletionTimestamp"].is_string()
+    AnyObject(object).metadata().namespace()
 }
 
 /// `pod/web`
 pub(crate) fn title(object: &Value) -> String {
-    format!("{}/{}", text(&object["kind"]).to_lowercase(), name(object))
+    format!("{}/{}", AnyObject(object).kind().to_lowercase(), name(object))
 }
 
 /// The arguments that name an object for kubectl: `pod/web -n shop`.
@@ -60,21 +41,28 @@ pub(crate) fn word(name: &str) -> &str {
     if is_plain { name } else { "NAME" }
 }
 
-/// The condition of a type, or null.
-pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    items(&object["status"]["conditions"]).find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
+/// A condition, a state or an Event, which explains itself.
+pub(crate) trait Reported<'a>: Copy {
+    /// Its message as the end of a sentence; its reason where it has no message.
+    fn said(self) -> &'a str;
 }
 
-/// The message of a condition, state or Event as the end of a sentence; its reason where it has no message.
-pub(crate) fn message(value: &Value) -> &str {
-    let said = value["message"].as_str().or(value["reason"].as_str());
-    said.unwrap_or("it gives no reason").trim_end_matches(['.', ' ', '\n'])
+macro_rules! reported {
+    ($($type:ident)*) => {$(
+        impl<'a> Reported<'a> for typed::$type<'a> {
+            fn said(self) -> &'a str {
+                let said = [self.message(), self.reason()].into_iter().find(|text| !text.is_empty());
+                said.unwrap_or("it gives no reason").trim_end_matches(['.', ' ', '\n'])
+            }
+        }
+    )*};
 }
+
+reported!(Condition ContainerStateTerminated ContainerStateWaiting Event PodStatus);
 
 /// `a=1,b=2`
-pub(crate) fn pairs(map: &Value) -> String {
-    let pairs = map.as_object().into_iter().flatten().map(|(key, value)| format!("{key}={}", text(value)));
-    pairs.collect::<Vec<_>>().join(",")
+pub(crate) fn pairs(map: StringMap<'_>) -> String {
+    map.entries().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
 /// `1 pod`, `2 pods`

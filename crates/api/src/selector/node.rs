@@ -2,9 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use super::{LabelSelector, Operator, Requirement};
+use crate::typed::{List, NodeSelectorRequirement, NodeSelectorTerm, PodSpec};
 
-use super::{Operator, Requirement};
+/// The nodes that a pod's `nodeSelector` and required node affinity allow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequiredNodes {
+    selector: LabelSelector,
+    /// One of these must match; `None` without a required affinity.
+    terms: Option<Vec<NodeTerm>>,
+}
+
+impl RequiredNodes {
+    /// Reads a pod's spec.
+    pub fn of(spec: PodSpec<'_>) -> Self {
+        let required = spec.affinity().node_affinity().required().present();
+        let terms = required.map(|required| required.node_selector_terms().map(NodeTerm::of).collect());
+        Self { selector: LabelSelector::from_map(spec.node_selector().json()), terms }
+    }
+
+    /// Whether the pod may run on the node of this name and these labels.
+    pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.selector.matches(labels)
+            && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(name, labels)))
+    }
+}
 
 /// One `nodeSelectorTerm`: all of its requirements must hold; a term without any matches nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,8 +38,8 @@ pub struct NodeTerm {
 
 impl NodeTerm {
     /// Reads a `v1.NodeSelectorTerm`.
-    pub fn of(term: &Value) -> Self {
-        Self { labels: requirements(&term["matchExpressions"]), fields: requirements(&term["matchFields"]) }
+    pub fn of(term: NodeSelectorTerm<'_>) -> Self {
+        Self { labels: requirements(term.match_expressions()), fields: requirements(term.match_fields()) }
     }
 
     /// Whether the term selects the node of this name and these labels.
@@ -31,9 +53,9 @@ impl NodeTerm {
     }
 }
 
-fn requirements(expressions: &Value) -> Vec<Requirement> {
-    let one = |expression: &Value| {
-        let operator = match expression["operator"].as_str()? {
+fn requirements(expressions: List<'_, NodeSelectorRequirement<'_>>) -> Vec<Requirement> {
+    let one = |expression: NodeSelectorRequirement<'_>| {
+        let operator = match expression.operator() {
             "In" => Operator::In,
             "NotIn" => Operator::NotIn,
             "Exists" => Operator::Exists,
@@ -42,14 +64,8 @@ fn requirements(expressions: &Value) -> Vec<Requirement> {
             "Lt" => Operator::LessThan,
             _ => return None,
         };
-        let values = expression["values"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .map(str::to_owned)
-            .collect();
-        Some(Requirement { key: expression["key"].as_str().unwrap_or_default().to_owned(), operator, values })
+        let values = expression.values().map(str::to_owned).collect();
+        Some(Requirement { key: expression.key().to_owned(), operator, values })
     };
-    expressions.as_array().into_iter().flatten().filter_map(one).collect()
+    expressions.filter_map(one).collect()
 }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle::api::storage::local_node;
+use coracle::api::typed::PersistentVolume;
 use serde_json::Value;
 
 use crate::connection::Connection;
@@ -40,7 +40,8 @@ pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Ve
 /// `NAMESPACE/NAME` of the claims of local volumes: on one node, or on all.
 pub(super) async fn local(connection: &Connection, node: Option<&str>) -> Vec<String> {
     let volumes = items(connection, "/api/v1/persistentvolumes", "claims").await;
-    let is_there = |volume: &&Value| local_node(volume).is_some_and(|own| node.is_none_or(|node| node == own));
+    let is_there =
+        |volume: &&Value| PersistentVolume(volume).local_node().is_some_and(|own| node.is_none_or(|node| node == own));
     let claims = volumes.iter().filter(is_there).map(|volume| &volume["spec"]["claimRef"]);
     let mut claims: Vec<String> = claims.filter_map(name).collect();
     claims.sort();

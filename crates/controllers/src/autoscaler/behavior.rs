@@ -4,10 +4,8 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use coracle_api::typed::{HPAScalingRules, HorizontalPodAutoscalerBehavior, HorizontalPodAutoscalerSpec};
 use coracle_base::Instant;
-use serde_json::Value;
-
-use crate::object::{list, number, text};
 
 /// The entries of each list. The longest window has 240 rounds; each change of the spec adds one.
 const KEPT_MAX: usize = 512;
@@ -51,15 +49,21 @@ impl History {
     }
 
     /// Moves from the current size only as far as all proposals of the window agree.
-    pub(super) fn stabilize(&mut self, behavior: &Value, current: i64, proposal: i64, now: Instant) -> (i64, Verdict) {
+    pub(super) fn stabilize(
+        &mut self,
+        behavior: HorizontalPodAutoscalerBehavior<'_>,
+        current: i64,
+        proposal: i64,
+        now: Instant,
+    ) -> (i64, Verdict) {
         if self.proposals.0.is_empty() {
             self.proposals.push(current, now);
         }
-        let recent = |rules: &str, default| {
-            self.proposals.within(number(&behavior[rules]["stabilizationWindowSeconds"], default), now)
+        let recent = |rules: HPAScalingRules<'_>, default| {
+            self.proposals.within(rules.stabilization_window_seconds().unwrap_or(default), now)
         };
-        let lowest = recent("scaleUp", 0).fold(proposal, i64::min);
-        let highest = recent("scaleDown", SCALE_DOWN_WINDOW_SECONDS).fold(proposal, i64::max);
+        let lowest = recent(behavior.scale_up(), 0).fold(proposal, i64::min);
+        let highest = recent(behavior.scale_down(), SCALE_DOWN_WINDOW_SECONDS).fold(proposal, i64::max);
         self.proposals.push(proposal, now);
         let stable = current.clamp(lowest, highest);
         let verdict = match stable.cmp(&proposal) {
@@ -77,11 +81,17 @@ impl History {
     }
 
     /// Keeps a size within `minReplicas`, `maxReplicas` and the policies.
-    pub(super) fn limit(&self, spec: &Value, current: i64, wanted: i64, now: Instant) -> (i64, Verdict) {
-        let (least, most) = (number(&spec["minReplicas"], 1), number(&spec["maxReplicas"], 1));
+    pub(super) fn limit(
+        &self,
+        spec: HorizontalPodAutoscalerSpec<'_>,
+        current: i64,
+        wanted: i64,
+        now: Instant,
+    ) -> (i64, Verdict) {
+        let (least, most) = (spec.min_replicas().unwrap_or(1), spec.max_replicas());
         // Without a behavior Kubernetes doubles at most, but always allows four.
-        let ceiling = self.reach(&spec["behavior"]["scaleUp"], 1, current, now).unwrap_or((2 * current).max(4));
-        let floor = self.reach(&spec["behavior"]["scaleDown"], -1, current, now).unwrap_or(0);
+        let ceiling = self.reach(spec.behavior().scale_up(), 1, current, now).unwrap_or((2 * current).max(4));
+        let floor = self.reach(spec.behavior().scale_down(), -1, current, now).unwrap_or(0);
         if wanted > ceiling && ceiling < most {
             (ceiling, ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate"))
         } else if wanted > most {
@@ -96,14 +106,14 @@ impl History {
     }
 
     /// The farthest size that the policies allow, upward for a `sign` of 1 and downward for -1. `None` without policies.
-    fn reach(&self, rules: &Value, sign: i64, current: i64, now: Instant) -> Option<i64> {
-        let distances = list(&rules["policies"]).iter().map(|policy| {
-            let changed: i64 = self.changes.within(number(&policy["periodSeconds"], 0), now).sum();
-            let (start, value) = ((current - changed).clamp(0, i32::MAX.into()), number(&policy["value"], 0));
-            let step = if policy["type"] == "Percent" { (start * value + 99) / 100 } else { value };
+    fn reach(&self, rules: HPAScalingRules<'_>, sign: i64, current: i64, now: Instant) -> Option<i64> {
+        let distances = rules.policies().map(|policy| {
+            let changed: i64 = self.changes.within(policy.period_seconds(), now).sum();
+            let (start, value) = ((current - changed).clamp(0, i32::MAX.into()), policy.value());
+            let step = if policy.r#type() == "Percent" { (start * value + 99) / 100 } else { value };
             (step - sign * (current - start)).max(0)
         });
-        let distance = match text(&rules["selectPolicy"]) {
+        let distance = match rules.select_policy().unwrap_or_default() {
             "Disabled" => 0,
             "Min" => distances.min()?,
             _ => distances.max()?,

@@ -1,12 +1,12 @@
 //! An item of `spec.metrics`: the request for its values, its name in messages, and its item of the status.
 
 use coracle_api::resources::API_SERVICES;
+use coracle_api::typed::{MetricSource, MetricSpec};
 use coracle_api::{LabelSelector, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::Action;
-use crate::object::text;
 
 #[derive(Debug)]
 pub(super) struct Metric<'a> {
@@ -14,13 +14,13 @@ pub(super) struct Metric<'a> {
     pub(super) kind: &'a str,
     /// The name of the field that describes a metric of this kind, and its value.
     field: &'static str,
-    pub(super) source: &'a Value,
+    pub(super) source: MetricSource<'a>,
     pub(super) failure_reason: &'static str,
 }
 
 impl<'a> Metric<'a> {
-    pub(super) fn of(metric: &'a Value) -> Self {
-        let kind = text(&metric["type"]);
+    pub(super) fn of(metric: MetricSpec<'a>) -> Self {
+        let kind = metric.r#type();
         let (field, failure_reason) = match kind {
             "ContainerResource" => ("containerResource", "FailedGetContainerResourceMetric"),
             "Pods" => ("pods", "FailedGetPodsMetric"),
@@ -28,13 +28,13 @@ impl<'a> Metric<'a> {
             "External" => ("external", "FailedGetExternalMetric"),
             _ => ("resource", "FailedGetResourceMetric"),
         };
-        Self { kind, field, source: &metric[field], failure_reason }
+        Self { kind, field, source: MetricSource(&metric.json()[field]), failure_reason }
     }
 
     /// The read of the metrics API that has this metric. Adapters serve the custom and the external API as APIServices.
     pub(super) fn request(&self, view: &View, autoscaler: &ObjectKey, pods: &LabelSelector) -> Action {
-        let name = text(&self.source["metric"]["name"]);
-        let series = LabelSelector::from_value(&self.source["metric"]["selector"]).unwrap_or_default().to_string();
+        let name = self.source.metric().name();
+        let series = LabelSelector::from_value(self.source.metric().selector()).unwrap_or_default().to_string();
         let has_newer = view.object(&ObjectKey::new(API_SERVICES, "", "v1beta2.custom.metrics.k8s.io")).is_some();
         let custom = if has_newer { "custom.metrics.k8s.io/v1beta2" } else { "custom.metrics.k8s.io/v1beta1" };
         let (api, rest, mut query) = match self.kind {
@@ -57,8 +57,8 @@ impl<'a> Metric<'a> {
 
     /// The part of a path that names `describedObject`.
     fn described(&self, view: &View) -> String {
-        let [version, kind, name] =
-            ["apiVersion", "kind", "name"].map(|field| text(&self.source["describedObject"][field]));
+        let object = self.source.described_object();
+        let (version, kind, name) = (object.api_version(), object.kind(), object.name());
         let (registry, group) = (view.registry(), version.split_once('/').map_or("", |(group, _)| group));
         match registry.resources_of(group).find(|resource| resource.gvk.kind == kind) {
             _ if group.is_empty() && kind == "Namespace" => "metrics".to_owned(),
@@ -69,11 +69,12 @@ impl<'a> Metric<'a> {
     }
 
     pub(super) fn describe(&self) -> String {
-        let Some(resource) = self.source["name"].as_str() else {
-            return format!("{} metric {}", self.field, text(&self.source["metric"]["name"]));
-        };
+        let resource = self.source.name();
+        if resource.is_empty() {
+            return format!("{} metric {}", self.field, self.source.metric().name());
+        }
         let whose = if self.kind == "Resource" { "" } else { " container" };
-        let how = if self.source["target"]["averageUtilization"].is_null() {
+        let how = if self.source.target().average_utilization().is_none() {
             ""
         } else {
             " utilization (percentage of request)"
@@ -82,7 +83,7 @@ impl<'a> Metric<'a> {
     }
 
     pub(super) fn status(&self, current: Value) -> Value {
-        let mut source = self.source.as_object().cloned().unwrap_or_default();
+        let mut source = self.source.json().as_object().cloned().unwrap_or_default();
         source.remove("target");
         source.insert("current".into(), current);
         json!({"type": self.kind, self.field: source})

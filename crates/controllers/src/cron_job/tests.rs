@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::Harness;
+use crate::testing::{Harness, text};
 
 /// An hourly CronJob that was created at 10:00 UTC.
 fn hourly(fields: &str) -> Harness {

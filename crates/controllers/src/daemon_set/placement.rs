@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use coracle_api::selector::NodeTerm;
-use coracle_api::{LabelSelector, Object};
+use coracle_api::Object;
+use coracle_api::selector::RequiredNodes;
+use coracle_api::taint::Toleration;
+use coracle_api::typed::{FromJson, NodeSelectorTerm, NodeSpec, Pod, PodSpec};
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::object::{list, text, value_of};
-use crate::pod::{PodEntry, Toleration};
+use crate::object::value_of;
+use crate::pod::PodEntry;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 /// The taints below `node.kubernetes.io/` that every daemon tolerates: a node may need its daemons to recover.
@@ -43,40 +45,32 @@ struct Node {
 /// The demands of a pod template on nodes.
 pub(super) struct Placement<'a> {
     node_name: &'a str,
-    selector: LabelSelector,
-    terms: Option<Vec<NodeTerm>>,
+    required: RequiredNodes,
     /// The template's tolerations with those of every daemon: as a pod gets them, and parsed.
     tolerations: (Vec<Value>, Vec<Toleration>),
 }
 
 impl<'a> Placement<'a> {
-    pub(super) fn of(spec: &'a Value) -> Self {
-        let mut values = list(&spec["tolerations"]).to_vec();
-        let network = (spec["hostNetwork"] == true).then_some(("network-unavailable", "NoSchedule"));
+    pub(super) fn of(spec: PodSpec<'a>) -> Self {
+        let mut values = spec.tolerations().json().to_vec();
+        let network = (spec.host_network()).then_some(("network-unavailable", "NoSchedule"));
         for (name, effect) in TOLERATED.into_iter().chain(network) {
             let added = json!({"key": format!("node.kubernetes.io/{name}"), "operator": "Exists", "effect": effect});
             values.retain(|own| ["key", "operator", "effect"].into_iter().any(|field| own[field] != added[field]));
             values.push(added);
         }
-        let parsed = values.iter().filter_map(|value| Toleration::deserialize(value).ok()).collect();
-        Self {
-            node_name: text(&spec["nodeName"]),
-            selector: LabelSelector::from_map(&spec["nodeSelector"]),
-            terms: terms(spec).as_array().map(|terms| terms.iter().map(NodeTerm::of).collect()),
-            tolerations: (values, parsed),
-        }
+        let parsed = values.iter().map(Toleration::from_json).collect();
+        Self { node_name: spec.node_name(), required: RequiredNodes::of(spec), tolerations: (values, parsed) }
     }
 
     pub(super) fn fit(&self, view: &View, node: &Arc<Object>) -> Fit {
         let (name, labels) = (&*node.key().name, &node.metadata().labels);
-        let is_selected = ["", name].contains(&self.node_name)
-            && self.selector.matches(labels)
-            && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(name, labels)));
+        let is_selected = ["", name].contains(&self.node_name) && self.required.matches(name, labels);
         let Some(node) = view.decode::<Node>(node) else { return Fit::Stays };
         let repels = |effect: &str| {
-            list(&node.spec["taints"]).iter().filter(|taint| taint["effect"] == effect).any(|taint| {
-                !self.tolerations.1.iter().any(|own| own.tolerates(text(&taint["key"]), text(&taint["value"]), effect))
-            })
+            NodeSpec(&node.spec)
+                .taints()
+                .any(|taint| taint.effect == effect && !taint.is_tolerated(&self.tolerations.1))
         };
         if !is_selected || repels("NoExecute") {
             Fit::Leaves
@@ -95,16 +89,13 @@ impl<'a> Placement<'a> {
     }
 }
 
-fn terms(spec: &Value) -> &Value {
-    &spec["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
-}
-
 /// The node that a pod is bound to or waits for; empty if it names none.
 pub(super) fn node_of(view: &View, entry: &PodEntry) -> String {
     if !entry.pod.spec.node_name.is_empty() {
         return entry.pod.spec.node_name.clone();
     }
     let pod = value_of(view, &entry.object).unwrap_or_default();
-    let mut fields = list(terms(&pod["spec"])).iter().flat_map(|term| list(&term["matchFields"]));
-    fields.find(|field| field["operator"] == "In").map_or("", |field| text(&field["values"][0])).to_owned()
+    let terms = Pod(&pod).spec().affinity().node_affinity().required().node_selector_terms();
+    let field = terms.flat_map(NodeSelectorTerm::match_fields).find(|field| field.operator() == "In");
+    field.and_then(|field| field.values().next()).unwrap_or_default().to_owned()
 }

@@ -1,6 +1,5 @@
 use super::*;
-use crate::object::text;
-use crate::testing::Harness;
+use crate::testing::{Harness, text};
 
 const ROLLING: &str = "spec.updateStrategy.rollingUpdate";
 

@@ -2,10 +2,11 @@
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{REPLICA_SET, REPLICA_SETS};
+use coracle_api::typed::Workload;
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
-use crate::object::{controller_reference, count, delete, number, patch};
+use crate::object::{controller_reference, count, delete, patch};
 use crate::workload::template_hash;
 use crate::{Action, Context};
 
@@ -34,24 +35,19 @@ const HASH_LABEL: &str = "pod-template-hash";
 
 /// Whether a set was made from the deployment's template: equal but for the hash.
 pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
-    let mut template = set["spec"]["template"].clone();
+    plain_template(set) == plain_template(deployment)
+}
+
+/// A template without the hash, and without empty metadata, which is the same whether it is written or not.
+fn plain_template(workload: &Value) -> Value {
+    let mut template = Workload(workload).spec().template().json().clone();
     if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
         labels.remove(HASH_LABEL);
     }
-    prune(&mut template);
-    let mut wanted = deployment["spec"]["template"].clone();
-    if let Some(labels) = wanted["metadata"]["labels"].as_object_mut() {
-        labels.remove(HASH_LABEL);
-    }
-    prune(&mut wanted);
-    template == wanted
-}
-
-/// Empty metadata is the same whether it is written or not.
-fn prune(template: &mut Value) {
     if let Some(metadata) = template["metadata"].as_object_mut() {
         metadata.retain(|_, value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty()));
     }
+    template
 }
 
 impl ReplicaSet {
@@ -80,8 +76,8 @@ impl Rollout<'_> {
                 changed.insert(REVISION_HISTORY.into(), history.into());
             }
         }
-        let min_ready = number(&self.value["spec"]["minReadySeconds"], 0);
-        let ready_differs = number(&set.value["spec"]["minReadySeconds"], 0) != min_ready;
+        let min_ready = self.spec().min_ready_seconds();
+        let ready_differs = Workload(&set.value).spec().min_ready_seconds() != min_ready;
         let revision = revision.max(set.revision());
         if !changed.is_empty() || ready_differs {
             let mut body = json!({"metadata": {"annotations": changed}});
@@ -99,8 +95,8 @@ impl Rollout<'_> {
 
     /// Gives the deployment the revision of its new set, once that set has it.
     fn number_deployment(&mut self, revision: i64, set: ObjectKey) {
-        let text = Value::from(revision.to_string());
-        if self.value["metadata"]["annotations"][REVISION] != text {
+        let text = revision.to_string();
+        if Workload(self.value).metadata().annotations().get(REVISION) != Some(text.as_str()) {
             let body = json!({"metadata": {"annotations": {REVISION: text}}});
             let key = self.object.key().clone();
             // It goes out behind the status, and without a precondition: the status has one. As a write of the status it
@@ -112,13 +108,13 @@ impl Rollout<'_> {
     }
 
     fn annotations_to_copy(&self) -> Map<String, Value> {
-        let own = self.value["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-        own.into_iter().filter(|(name, _)| !NOT_COPIED.contains(&name.as_str())).collect()
+        let own = Workload(self.value).metadata().annotations().entries();
+        own.filter(|(name, _)| !NOT_COPIED.contains(name)).map(|(name, value)| (name.into(), value.into())).collect()
     }
 
     fn create_set(&mut self, revision: i64) {
-        let collisions = number(&self.value["status"]["collisionCount"], 0);
-        let hash = template_hash(&self.value["spec"]["template"], collisions);
+        let collisions = Workload(self.value).status().collision_count().unwrap_or(0);
+        let hash = template_hash(self.spec().template().json(), collisions);
         let namespace = &self.object.key().namespace;
         let key = ObjectKey::new(REPLICA_SETS, namespace, &format!("{}-{hash}", self.object.key().name));
         if self.context.view.object(&key).is_some() {
@@ -128,15 +124,15 @@ impl Rollout<'_> {
             return;
         }
         let replicas = self.size_of_new_set(0);
-        let mut template = self.value["spec"]["template"].clone();
-        let mut selector = self.value["spec"]["selector"].clone();
+        let mut template = self.spec().template().json().clone();
+        let mut selector = self.spec().selector().clone();
         template["metadata"]["labels"][HASH_LABEL] = hash.as_str().into();
         selector["matchLabels"][HASH_LABEL] = hash.as_str().into();
         let mut annotations = self.annotations_to_copy();
         annotations.insert(REVISION.into(), revision.to_string().into());
         annotations.extend(self.size_annotations().as_object().cloned().unwrap_or_default());
         let mut spec = json!({"replicas": replicas, "selector": selector, "template": template});
-        let min_ready = count(number(&self.value["spec"]["minReadySeconds"], 0));
+        let min_ready = count(self.spec().min_ready_seconds());
         if !min_ready.is_null() {
             spec["minReadySeconds"] = min_ready;
         }
@@ -162,16 +158,16 @@ impl Rollout<'_> {
 
     /// Deletes the old sets that are more than `revisionHistoryLimit`, of the lowest revisions, if nothing runs in them.
     pub(super) fn clean_up(&mut self) {
-        let limit = number(&self.value["spec"]["revisionHistoryLimit"], HISTORY_DEFAULT);
-        let alive = |set: &ReplicaSet| set.object.metadata().deletion_timestamp.is_none();
+        let limit = self.spec().revision_history_limit().unwrap_or(HISTORY_DEFAULT);
+        let alive = |set: &ReplicaSet| !set.object.is_terminating();
         let mut old: Vec<&ReplicaSet> = self.old().map(|index| &self.sets[index]).filter(|set| alive(set)).collect();
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
         old.sort_by_key(|set| (set.revision(), set.object.metadata().creation_timestamp));
         let idle = |set: &&ReplicaSet| {
             set.replicas == 0
                 && set.target == 0
-                && set.reported("replicas") == 0
-                && set.reported("observedGeneration") >= set.object.metadata().generation
+                && set.status().replicas() == 0
+                && set.status().observed_generation() >= set.object.metadata().generation
         };
         let deletions: Vec<Action> =
             old.into_iter().take(surplus).filter(idle).map(|set| delete(&set.object, None)).collect();

@@ -1,30 +1,28 @@
 //! The two ways from one template to the next: rolling, and all at once.
 
+use coracle_api::typed::Workload;
 use serde_json::Value;
 
-use super::{Rollout, revision};
-use crate::object::number;
+use super::{Rollout, recreates, revision};
 use crate::workload::share;
 
 /// `maxSurge` and `maxUnavailable` as numbers of pods. A percentage rounds up for the first and down for the second.
 /// Without surge, at least one pod may be unavailable.
 pub(super) fn fenceposts(deployment: &Value, replicas: i64) -> (i64, i64) {
-    let strategy = &deployment["spec"]["strategy"];
-    if strategy["type"] == "Recreate" {
+    if recreates(deployment) {
         return (0, 0);
     }
-    let rolling = &strategy["rollingUpdate"];
-    let pods = |name: &str, up| {
-        share(&rolling[name], replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0)
-    };
-    let (surge, unavailable) = (pods("maxSurge", true), pods("maxUnavailable", false));
+    let rolling = Workload(deployment).spec().strategy().rolling_update();
+    let pods =
+        |limit: &Value, up| share(limit, replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0);
+    let (surge, unavailable) = (pods(rolling.max_surge(), true), pods(rolling.max_unavailable(), false));
     if surge == 0 && unavailable == 0 { (0, 1) } else { (surge, unavailable) }
 }
 
 impl Rollout<'_> {
     /// How many replicas the new set gets, from how many it has.
     pub(super) fn size_of_new_set(&self, current: i64) -> i64 {
-        if self.value["spec"]["strategy"]["type"] == "Recreate" {
+        if recreates(self.value) {
             return self.replicas;
         }
         let room = self.replicas + self.max_surge - self.total();
@@ -104,14 +102,7 @@ impl Rollout<'_> {
 
     /// Whether the rollout has arrived, going by the sets as they are.
     pub(super) fn is_complete(&self) -> bool {
-        let sum = |field: &str| self.sets.iter().map(|set| set.reported(field)).sum::<i64>();
-        let updated = self.new.map_or(0, |index| self.sets[index].reported("replicas"));
-        let untouched = self.sets.iter().all(|set| set.target == set.replicas);
-        untouched
-            && updated == self.replicas
-            && sum("replicas") == self.replicas
-            && sum("availableReplicas") == self.replicas
-            && number(&self.value["status"]["observedGeneration"], 0) >= self.object.metadata().generation
+        self.has_arrived() && Workload(self.value).status().observed_generation() >= self.object.metadata().generation
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Rollout, revision};
+use super::{Rollout, recreates, revision};
 
 impl Rollout<'_> {
     /// Sizes the sets for the deployment's replicas.
@@ -25,7 +25,7 @@ impl Rollout<'_> {
                     self.sets[index].target = 0;
                 }
             }
-            _ if self.value["spec"]["strategy"]["type"] != "Recreate" => self.scale_in_proportion(active),
+            _ if !recreates(self.value) => self.scale_in_proportion(active),
             _ => {}
         }
     }

@@ -1,10 +1,11 @@
 //! Where a rollout stands: counts, conditions, and the deadline for progress.
 
 use coracle_api::ObjectKey;
+use coracle_api::typed::{Condition, Workload, WorkloadStatus};
 use serde_json::{Value, json};
 
 use super::Rollout;
-use crate::object::{condition, count, list, number, patch_status, text, time};
+use crate::object::{condition, count, patch_status, remove_condition};
 use crate::{Failure, Verb};
 
 const PROGRESSING: &str = "Progressing";
@@ -27,14 +28,9 @@ struct Counts {
 }
 
 impl Counts {
-    fn reported(value: &Value) -> Self {
-        let field = |name: &str| number(&value["status"][name], 0);
-        Self {
-            replicas: field("replicas"),
-            updated: field("updatedReplicas"),
-            ready: field("readyReplicas"),
-            available: field("availableReplicas"),
-        }
+    fn reported(status: WorkloadStatus<'_>) -> Self {
+        let (replicas, updated) = (status.replicas(), status.updated_replicas());
+        Self { replicas, updated, ready: status.ready_replicas(), available: status.available_replicas() }
     }
 
     fn is_ahead_of(self, before: Self) -> bool {
@@ -47,13 +43,19 @@ impl Counts {
 
 impl Rollout<'_> {
     fn counts(&self) -> Counts {
-        let sum = |field: &str| self.sets.iter().map(|set| set.reported(field)).sum::<i64>();
         Counts {
-            replicas: sum("replicas"),
-            updated: self.new.map_or(0, |index| self.sets[index].reported("replicas")),
-            ready: sum("readyReplicas"),
-            available: sum("availableReplicas"),
+            replicas: self.sum(WorkloadStatus::replicas),
+            updated: self.new.map_or(0, |index| self.sets[index].status().replicas()),
+            ready: self.sum(WorkloadStatus::ready_replicas),
+            available: self.sum(WorkloadStatus::available_replicas),
         }
+    }
+
+    /// Whether the new set has all pods, all are available, and no size is about to change.
+    pub(super) fn has_arrived(&self) -> bool {
+        let counts = self.counts();
+        [counts.updated, counts.replicas, counts.available] == [self.replicas; 3]
+            && self.sets.iter().all(|set| set.target == set.replicas)
     }
 
     /// The counts and the condition `Available`, without a word on progress.
@@ -65,16 +67,15 @@ impl Rollout<'_> {
             ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
         };
         self.set_condition("Available", status, reason, message);
-        let sum = |field: &str| self.sets.iter().map(|set| set.reported(field)).sum::<i64>();
-        let total: i64 = self.sets.iter().map(|set| set.target).sum();
+
         let wanted = json!({
             "observedGeneration": count(self.object.metadata().generation),
             "replicas": count(counts.replicas),
             "updatedReplicas": count(counts.updated),
             "readyReplicas": count(counts.ready),
             "availableReplicas": count(counts.available),
-            "unavailableReplicas": count((total - counts.available).max(0)),
-            "terminatingReplicas": sum("terminatingReplicas"),
+            "unavailableReplicas": count((self.total() - counts.available).max(0)),
+            "terminatingReplicas": self.sum(|set| set.terminating_replicas().unwrap_or(0)),
             "conditions": if self.conditions.is_empty() { Value::Null } else { self.conditions.clone().into() },
         });
         // A collision was written to the status already: the revision that was read is gone by then.
@@ -89,22 +90,19 @@ impl Rollout<'_> {
         let now = self.context.now.wall;
         self.copy_failure();
         let Some(deadline) = self.deadline() else {
-            self.conditions.retain(|condition| condition["type"] != PROGRESSING);
+            remove_condition(&mut self.conditions, PROGRESSING);
             return self.report();
         };
-        let (counts, before) = (self.counts(), Counts::reported(self.value));
-        let current = condition(&self.conditions, PROGRESSING).cloned();
-        let reason = current.as_ref().map_or("", |condition| text(&condition["reason"]));
+        let (counts, before) = (self.counts(), Counts::reported(Workload(self.value).status()));
+        let stored = condition(&self.conditions, PROGRESSING).json().clone();
+        let (current, reason) = (Condition(&stored), Condition(&stored).reason());
         let settled = counts.replicas == counts.updated && reason == NEW_SET_AVAILABLE;
-        let complete = counts.updated == self.replicas
-            && counts.replicas == self.replicas
-            && counts.available == self.replicas
-            && self.sets.iter().all(|set| set.target == set.replicas);
-        let last_progress = current.as_ref().and_then(|condition| time(&condition["lastUpdateTime"]));
+
+        let last_progress = current.last_update_time();
         let overdue = last_progress.is_some_and(|last| now >= last + deadline);
         let subject = self.subject();
         if !settled && reason != CREATE_ERROR {
-            if complete {
+            if self.has_arrived() {
                 self.set_condition(
                     PROGRESSING,
                     "True",
@@ -112,11 +110,10 @@ impl Rollout<'_> {
                     &format!("{subject} has successfully progressed."),
                 );
             } else if counts.is_ahead_of(before) {
-                self.conditions.retain(|condition| condition["type"] != PROGRESSING);
+                remove_condition(&mut self.conditions, PROGRESSING);
                 self.set_condition(PROGRESSING, "True", "ReplicaSetUpdated", &format!("{subject} is progressing."));
-                let same_status = current.as_ref().filter(|condition| condition["status"] == "True");
-                if let (Some(old), Some(new)) = (same_status, self.conditions.last_mut()) {
-                    new["lastTransitionTime"] = old["lastTransitionTime"].clone();
+                if let Some(new) = self.conditions.last_mut().filter(|_| current.is_true()) {
+                    new["lastTransitionTime"] = stored["lastTransitionTime"].clone();
                 }
             } else if reason == TIMED_OUT || (overdue && reason != NEW_SET_AVAILABLE) {
                 self.set_condition(PROGRESSING, "False", TIMED_OUT, &format!("{subject} has timed out progressing."));
@@ -145,7 +142,7 @@ impl Rollout<'_> {
     pub(super) fn note_found_set(&mut self) {
         if let Some(index) = self.new
             && self.deadline().is_some()
-            && condition(&self.conditions, PROGRESSING).is_none_or(|old| old["reason"] == CREATE_ERROR)
+            && condition(&self.conditions, PROGRESSING).present().is_none_or(|old| old.reason() == CREATE_ERROR)
         {
             let message = format!("Found new replica set {:?}", self.sets[index].object.key().name);
             self.set_condition(PROGRESSING, "True", "FoundNewReplicaSet", &message);
@@ -157,7 +154,7 @@ impl Rollout<'_> {
         if self.deadline().is_none() {
             return;
         }
-        let reason = condition(&self.conditions, PROGRESSING).map_or("", |condition| text(&condition["reason"]));
+        let reason = condition(&self.conditions, PROGRESSING).reason();
         if reason == TIMED_OUT {
             return;
         }
@@ -171,32 +168,27 @@ impl Rollout<'_> {
     /// `ReplicaFailure` is the newest set's, or else any set's.
     fn copy_failure(&mut self) {
         let newest = self.new.map(|index| &self.sets[index]);
-        let failure = newest
-            .into_iter()
-            .chain(&self.sets)
-            .find_map(|set| condition(list(&set.value["status"]["conditions"]), "ReplicaFailure"))
-            .cloned();
-        match failure {
-            Some(failure) => {
-                let [status, reason, message] =
-                    ["status", "reason", "message"].map(|field| text(&failure[field]).to_owned());
-                self.set_condition("ReplicaFailure", &status, &reason, &message);
-            }
-            None => self.conditions.retain(|condition| condition["type"] != "ReplicaFailure"),
+        let mut failures =
+            newest.into_iter().chain(&self.sets).map(|set| set.status().conditions().of_type("ReplicaFailure"));
+        match failures
+            .find(|one| one.exists())
+            .map(|one| [one.status(), one.reason(), one.message()].map(str::to_owned))
+        {
+            Some([status, reason, message]) => self.set_condition("ReplicaFailure", &status, &reason, &message),
+            None => remove_condition(&mut self.conditions, "ReplicaFailure"),
         }
     }
 
     /// Sets a condition unless its status and reason are so already; deployments' conditions have a time of update, too.
     fn set_condition(&mut self, r#type: &str, status: &str, reason: &str, message: &str) {
         let now = self.context.now.wall.rfc3339();
-        let old = condition(&self.conditions, r#type).cloned();
-        if old.as_ref().is_some_and(|old| old["status"] == status && old["reason"] == reason) {
+        let old = condition(&self.conditions, r#type);
+        if old.status() == status && old.reason() == reason {
             return;
         }
-        let transition = old
-            .filter(|old| old["status"] == status)
-            .map_or(Value::from(now.as_str()), |old| old["lastTransitionTime"].clone());
-        self.conditions.retain(|condition| condition["type"] != r#type);
+        let transition =
+            if old.status() == status { old.json()["lastTransitionTime"].clone() } else { now.as_str().into() };
+        remove_condition(&mut self.conditions, r#type);
         self.conditions.push(json!({
             "type": r#type, "status": status, "reason": reason, "message": message,
             "lastUpdateTime": now, "lastTransitionTime": transition,

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PODS};
+use coracle_api::typed::EndpointSlice;
 use coracle_api::{Object, ObjectKey, Revision};
 use coracle_store::{Change, View};
 
 use super::{SLICE_MAX, zone};
 use crate::cursor::Cursor;
-use crate::object::{list, text, value_of};
+use crate::object::value_of;
 use crate::pod::PodEntry;
 
 /// One state of a pod.
@@ -51,11 +52,12 @@ impl Settled {
 
     /// Remembers a slice that a plan left alone, if it is full.
     pub(super) fn note(&mut self, view: &View, slice: &Arc<Object>) {
-        let Some(value) = value_of(view, slice).filter(|value| list(&value["endpoints"]).len() >= SLICE_MAX) else {
+        let Some(value) = value_of(view, slice).filter(|value| EndpointSlice(value).endpoints().len() >= SLICE_MAX)
+        else {
             return;
         };
-        let versions = list(&value["endpoints"]).iter().filter_map(|endpoint| {
-            let key = ObjectKey::new(PODS, &slice.key().namespace, text(&endpoint["targetRef"]["name"]));
+        let versions = EndpointSlice(&value).endpoints().filter_map(|endpoint| {
+            let key = ObjectKey::new(PODS, &slice.key().namespace, endpoint.target_ref().name());
             let pod = view.object(&key)?;
             Some(version(pod))
         });

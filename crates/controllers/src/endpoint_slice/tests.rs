@@ -1,7 +1,7 @@
 use expect_test::expect;
 
 use super::*;
-use crate::testing::{check, run};
+use crate::testing::{check, list, run, text};
 
 fn controller() -> EndpointSliceController {
     EndpointSliceController::new(Rng::seeded(1))

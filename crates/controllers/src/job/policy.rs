@@ -1,12 +1,10 @@
 //! The end of one pod of a Job: its time, and the rule of `spec.podFailurePolicy` that it matches.
 
-use std::time::Duration;
-
 use coracle_api::Fields;
+use coracle_api::typed::{JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodStatus, seconds};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::object::{condition_status, list, number, text, time};
 use crate::pod::PodEntry;
 
 /// The action of a pod failure policy.
@@ -24,40 +22,38 @@ fn status_of(entry: &PodEntry) -> Value {
     entry.object.fields(Fields::Only(&[("status", Fields::All)]))["status"].take()
 }
 
-fn containers(status: &Value) -> impl Iterator<Item = &Value> {
-    list(&status["containerStatuses"]).iter().chain(list(&status["initContainerStatuses"]))
-}
-
 /// The restarts of all containers of the pod.
 pub(super) fn restarts(entry: &PodEntry) -> i64 {
-    containers(&status_of(entry)).map(|container| number(&container["restartCount"], 0)).sum()
+    PodStatus(&status_of(entry)).init_and_main_statuses().map(coracle_api::typed::ContainerStatus::restart_count).sum()
 }
 
 /// When the pod was deleted, or else when its last container ended, or else when it was created.
 pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
     let (status, metadata) = (status_of(entry), entry.object.metadata());
-    let grace = Duration::from_secs(metadata.deletion_grace_period_seconds.unwrap_or(0).max(0) as u64);
-    let exited =
-        containers(&status).filter_map(|container| time(&container["state"]["terminated"]["finishedAt"])).max();
+    let grace = seconds(metadata.deletion_grace_period_seconds.unwrap_or(0));
+    let exited = PodStatus(&status)
+        .init_and_main_statuses()
+        .filter_map(|container| container.state().terminated().finished_at())
+        .max();
     let deleted = metadata.deletion_timestamp.map(|at| at - grace);
     deleted.or(exited).max(metadata.creation_timestamp).unwrap_or(Timestamp::EPOCH)
 }
 
 /// The action of the first rule that a failed pod matches.
-pub(super) fn treatment(spec: &Value, entry: &PodEntry) -> Treatment {
-    let rules = list(&spec["podFailurePolicy"]["rules"]);
+pub(super) fn treatment(spec: JobSpec<'_>, entry: &PodEntry) -> Treatment {
+    let rules = spec.pod_failure_policy().rules();
     if rules.is_empty() {
         return Treatment::Count;
     }
     let (status, key) = (status_of(entry), entry.object.key());
     let pod = format!("{}/{}", key.namespace, key.name);
-    for (index, rule) in rules.iter().enumerate() {
-        let Some(found) =
-            matching_exit(&rule["onExitCodes"], &status, &pod).or_else(|| matching_condition(rule, &status, &pod))
+    for (index, rule) in rules.enumerate() {
+        let Some(found) = matching_exit(rule.on_exit_codes(), PodStatus(&status), &pod)
+            .or_else(|| matching_condition(rule, PodStatus(&status), &pod))
         else {
             continue;
         };
-        return match text(&rule["action"]) {
+        return match rule.action() {
             "Ignore" => Treatment::Ignore,
             "FailIndex" => Treatment::FailIndex,
             "FailJob" => Treatment::FailJob(format!("{found} matching FailJob rule at index {index}")),
@@ -67,20 +63,23 @@ pub(super) fn treatment(spec: &Value, entry: &PodEntry) -> Treatment {
     Treatment::Count
 }
 
-fn matching_exit(requirement: &Value, status: &Value, pod: &str) -> Option<String> {
-    let wants_listed = requirement["operator"].as_str()? == "In";
-    containers(status).find_map(|container| {
-        let name = text(&container["name"]);
-        let code = container["state"]["terminated"]["exitCode"].as_i64().filter(|code| *code != 0)?;
-        let is_meant = requirement["containerName"].as_str().is_none_or(|meant| meant == name);
-        (is_meant && list(&requirement["values"]).contains(&code.into()) == wants_listed)
+fn matching_exit(
+    requirement: PodFailurePolicyOnExitCodesRequirement<'_>,
+    status: PodStatus<'_>,
+    pod: &str,
+) -> Option<String> {
+    let wants_listed = requirement.present()?.operator() == "In";
+    status.init_and_main_statuses().find_map(|container| {
+        let name = container.name();
+        let code = Some(container.state().terminated().exit_code()).filter(|code| *code != 0)?;
+        let is_meant = requirement.container_name().is_none_or(|meant| meant == name);
+        (is_meant && requirement.values().any(|value| value == code) == wants_listed)
             .then(|| format!("Container {name} for pod {pod} failed with exit code {code}"))
     })
 }
 
-fn matching_condition(rule: &Value, status: &Value, pod: &str) -> Option<String> {
-    let holds =
-        |pattern: &&Value| pattern["status"] == condition_status(list(&status["conditions"]), text(&pattern["type"]));
-    let pattern = list(&rule["onPodConditions"]).iter().find(holds)?;
-    Some(format!("Pod {pod} has condition {}", text(&pattern["type"])))
+fn matching_condition(rule: PodFailurePolicyRule<'_>, status: PodStatus<'_>, pod: &str) -> Option<String> {
+    let mut patterns = rule.on_pod_conditions();
+    let pattern = patterns.find(|one| one.status() == status.conditions().of_type(one.r#type()).status())?;
+    Some(format!("Pod {pod} has condition {}", pattern.r#type()))
 }

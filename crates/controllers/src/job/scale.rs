@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_api::typed::{Container, EnvVar, Job, JobSpec};
 use coracle_api::{ObjectKey, Uid};
 use coracle_base::{Rng, Timestamp};
 use serde_json::{Value, json};
@@ -10,9 +11,8 @@ use serde_json::{Value, json};
 use super::policy::ended_at;
 use super::tally::{Retry, Tally, index_of, is_indexed, waits_for_termination};
 use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, is_tracked, set_tracked};
-use crate::object::{list, number};
 use crate::pod::PodEntry;
-use crate::workload::{PREFIX_MAX, Workload, first_to_go};
+use crate::workload::{Owner, PREFIX_MAX, first_to_go};
 use crate::{Action, Context};
 
 /// The wait after one failure. It doubles with each further one.
@@ -54,15 +54,15 @@ impl Backoff {
 /// Brings the number of active pods to the wanted one. Returns the time at which a back-off ends.
 pub(super) fn scale(
     context: Context<'_>,
-    job: &Workload<'_>,
+    job: &Owner<'_>,
     tally: &Tally<'_>,
     progress: &mut Progress,
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> Option<Timestamp> {
-    let (spec, now) = (&job.value["spec"], context.now.wall);
+    let (spec, now) = (Job(job.value).spec(), context.now.wall);
     let not_before =
-        if spec["backoffLimitPerIndex"].is_null() { progress.backoff.note(&tally.ended, now) } else { None };
+        if spec.backoff_limit_per_index().is_none() { progress.backoff.note(&tally.ended, now) } else { None };
     let wanted = wanted(spec, tally);
     let surplus = surplus(context, job, tally, wanted);
     if !surplus.is_empty() {
@@ -91,7 +91,7 @@ pub(super) fn scale(
     let running = tally.active.iter().chain(terminating.iter().copied()).filter_map(|entry| index_of(spec, entry));
     let taken = tally.completed_indexes.union(&tally.failed_indexes).with(running);
     let mut waits = Vec::new();
-    let pods = taken.missing(number(&spec["completions"], 0)).take(missing).filter_map(|index| {
+    let pods = taken.missing(spec.completions().unwrap_or(0)).take(missing).filter_map(|index| {
         let retry = tally.retries.get(&index);
         let due = retry.map(|retry| ended_at(retry.pod) + delay((retry.failures + retry.ignored) as usize));
         let wait = due.filter(|at| *at > now);
@@ -102,10 +102,10 @@ pub(super) fn scale(
     waits.into_iter().min()
 }
 
-fn wanted(spec: &Value, tally: &Tally<'_>) -> usize {
-    let (parallelism, succeeded) = (number(&spec["parallelism"], 1), tally.succeeded.total());
-    match spec["completions"].as_i64() {
-        _ if spec["suspend"] == true => 0,
+fn wanted(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
+    let (parallelism, succeeded) = (spec.parallelism().unwrap_or(1), tally.succeeded.total());
+    match spec.completions() {
+        _ if spec.suspend() == Some(true) => 0,
         Some(completions) => parallelism.min(completions - succeeded).max(0) as usize,
         // In a work queue the first success says that the queue is empty. The other pods finish their items.
         None if succeeded > 0 => tally.active.len(),
@@ -114,8 +114,8 @@ fn wanted(spec: &Value, tally: &Tally<'_>) -> usize {
 }
 
 /// The active pods to delete: pods without an open index of their own, then the lowest in rank.
-fn surplus(context: Context<'_>, job: &Workload<'_>, tally: &Tally<'_>, wanted: usize) -> Vec<PodEntry> {
-    let spec = &job.value["spec"];
+fn surplus(context: Context<'_>, job: &Owner<'_>, tally: &Tally<'_>, wanted: usize) -> Vec<PodEntry> {
+    let spec = Job(job.value).spec();
     let beyond = |best_first: &[PodEntry]| -> Vec<PodEntry> {
         let (mut indexes, mut kept) = (BTreeSet::new(), 0);
         let goes = |entry: &&PodEntry| {
@@ -136,14 +136,14 @@ fn surplus(context: Context<'_>, job: &Workload<'_>, tally: &Tally<'_>, wanted: 
     beyond(&ranked)
 }
 
-fn indexed_pod(job: &Workload<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &mut Rng) -> (ObjectKey, Value) {
+fn indexed_pod(job: &Owner<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &mut Rng) -> (ObjectKey, Value) {
     let (name, end) = (&job.object.key().name, format!("-{index}-"));
     let start: String = name.chars().take(PREFIX_MAX - end.len()).collect();
     let (key, mut pod) = job.new_pod(&(start + &end), rng);
     pod["metadata"]["labels"][INDEX] = index.to_string().into();
     let annotations = &mut pod["metadata"]["annotations"];
     annotations[INDEX] = index.to_string().into();
-    if !job.value["spec"]["backoffLimitPerIndex"].is_null() {
+    if Job(job.value).spec().backoff_limit_per_index().is_some() {
         annotations[FAILURES] = retry.map_or(0, |retry| retry.failures).to_string().into();
         if let Some(retry) = retry.filter(|retry| retry.ignored > 0) {
             annotations[IGNORED_FAILURES] = retry.ignored.to_string().into();
@@ -154,8 +154,8 @@ fn indexed_pod(job: &Workload<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &
     let variable = json!({"name": "JOB_COMPLETION_INDEX", "valueFrom": source});
     for field in ["initContainers", "containers"] {
         for container in pod["spec"].get_mut(field).and_then(Value::as_array_mut).into_iter().flatten() {
-            let env = list(&container["env"]);
-            if !env.iter().any(|other| other["name"] == variable["name"]) {
+            let env = Container(container).env().json();
+            if !env.iter().any(|other| EnvVar(other).name() == EnvVar(&variable).name()) {
                 container["env"] = env.iter().chain([&variable]).cloned().collect();
             }
         }

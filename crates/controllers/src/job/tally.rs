@@ -7,14 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::Uid;
 use coracle_api::indexes::Indexes;
+use coracle_api::typed::{Job, JobSpec, List};
 use serde_json::{Value, json};
 
 use super::policy::{Treatment, treatment};
 use super::verdict::Verdict;
 use super::{FAILURES, IGNORED_FAILURES, INDEX, is_tracked};
-use crate::object::{count, list, number, text};
+use crate::object::count;
 use crate::pod::PodEntry;
-use crate::workload::Workload;
+use crate::workload::Owner;
 
 /// How many uids each list of `uncountedTerminatedPods` holds: both together stay below 20 KB.
 const UNCOUNTED_MAX: usize = 250;
@@ -30,10 +31,9 @@ pub(super) struct Counter<'a> {
 }
 
 impl<'a> Counter<'a> {
-    fn of(status: &'a Value, field: &str, tracked: &BTreeSet<&str>) -> Self {
-        let uids = list(&status["uncountedTerminatedPods"][field]);
-        let listed: BTreeSet<&str> = uids.iter().map(text).filter(|uid| tracked.contains(uid)).collect();
-        Self { counted: number(&status[field], 0) + (uids.len() - listed.len()) as i64, listed, new: Vec::new() }
+    fn of(counted: i64, uids: List<'a, &'a str>, tracked: &BTreeSet<&str>) -> Self {
+        let listed: BTreeSet<&str> = uids.clone().filter(|uid| tracked.contains(uid)).collect();
+        Self { counted: counted + (uids.len() - listed.len()) as i64, listed, new: Vec::new() }
     }
 
     pub(super) fn total(&self) -> i64 {
@@ -76,18 +76,18 @@ pub(super) struct Tally<'a> {
     pub(super) is_settled: bool,
 }
 
-pub(super) fn is_indexed(spec: &Value) -> bool {
-    spec["completionMode"] == "Indexed"
+pub(super) fn is_indexed(spec: JobSpec<'_>) -> bool {
+    spec.completion_mode() == Some("Indexed")
 }
 
 /// Whether a terminating pod keeps its place until it has ended.
-pub(super) fn waits_for_termination(spec: &Value) -> bool {
-    spec["podReplacementPolicy"] == "Failed"
+pub(super) fn waits_for_termination(spec: JobSpec<'_>) -> bool {
+    spec.pod_replacement_policy() == Some("Failed")
 }
 
 /// The pod's index, where it is one of the Job's.
-pub(super) fn index_of(spec: &Value, entry: &PodEntry) -> Option<i64> {
-    entry.pod.annotated_number(INDEX).filter(|index| is_indexed(spec) && *index < number(&spec["completions"], 0))
+pub(super) fn index_of(spec: JobSpec<'_>, entry: &PodEntry) -> Option<i64> {
+    entry.pod.annotated_number(INDEX).filter(|index| is_indexed(spec) && *index < spec.completions().unwrap_or(0))
 }
 
 fn uid(entry: &PodEntry) -> &str {
@@ -96,21 +96,19 @@ fn uid(entry: &PodEntry) -> &str {
 
 impl<'a> Tally<'a> {
     /// `verdict` is the one in the stored status.
-    pub(super) fn of(job: &Workload<'a>, pods: &'a [PodEntry], verdict: Option<&Verdict>) -> Self {
-        let (spec, status) = (&job.value["spec"], &job.value["status"]);
+    pub(super) fn of(job: &Owner<'a>, pods: &'a [PodEntry], verdict: Option<&Verdict>) -> Self {
+        let (spec, status) = (Job(job.value).spec(), Job(job.value).status());
         let tracked = || pods.iter().filter(|entry| is_tracked(&entry.object));
         let uids = tracked().map(uid).collect();
         // An elastic Job may have shrunk since the status was written.
-        let stored = |field| {
-            Indexes::parse(text(&status[field]), i64::MAX).unwrap_or_default().below(number(&spec["completions"], 0))
-        };
+        let stored = |text| Indexes::parse(text, i64::MAX).unwrap_or_default().below(spec.completions().unwrap_or(0));
         let mut tally = Self {
             active: pods.iter().filter(|entry| entry.is_active()).cloned().collect(),
             terminating: pods.iter().filter(|entry| entry.is_going() && !entry.pod.is_terminal()).collect(),
-            succeeded: Counter::of(status, "succeeded", &uids),
-            failed: Counter::of(status, "failed", &uids),
-            completed_indexes: stored("completedIndexes"),
-            failed_indexes: stored("failedIndexes"),
+            succeeded: Counter::of(status.succeeded(), status.uncounted_terminated_pods().succeeded(), &uids),
+            failed: Counter::of(status.failed(), status.uncounted_terminated_pods().failed(), &uids),
+            completed_indexes: stored(status.completed_indexes()),
+            failed_indexes: stored(status.failed_indexes().unwrap_or_default()),
             is_settled: uids.is_empty() && pods.iter().all(|entry| entry.pod.is_terminal()),
             ..Self::default()
         };
@@ -135,7 +133,7 @@ impl<'a> Tally<'a> {
             } else if has_failed || verdict.is_some() {
                 tally.ended.push(entry);
                 failures.push((entry, index, treatment(spec, entry)));
-            } else if job.is_going() {
+            } else if job.object.is_terminating() {
                 tally.counted.push(entry);
             }
         }
@@ -143,7 +141,9 @@ impl<'a> Tally<'a> {
         if is_indexed(spec) {
             tally.succeeded.counted = tally.completed_indexes.count();
         }
-        if let Some(limit) = spec["backoffLimitPerIndex"].as_i64().filter(|_| verdict.is_none() && !job.is_going()) {
+        if let Some(limit) =
+            spec.backoff_limit_per_index().filter(|_| verdict.is_none() && !job.object.is_terminating())
+        {
             tally.judge_indexes(spec, limit, &failures);
         }
         for (entry, index, treatment) in failures {
@@ -168,7 +168,7 @@ impl<'a> Tally<'a> {
     }
 
     /// Finds the indexes that have failed for good, and the ones that run again.
-    fn judge_indexes(&mut self, spec: &Value, limit: i64, failures: &[(&'a PodEntry, Option<i64>, Treatment)]) {
+    fn judge_indexes(&mut self, spec: JobSpec<'_>, limit: i64, failures: &[(&'a PodEntry, Option<i64>, Treatment)]) {
         let mut failed = Vec::new();
         for (pod, index, treatment) in failures {
             let Some(index) = index.filter(|index| !self.is_decided(*index)) else { continue };
@@ -197,15 +197,15 @@ impl<'a> Tally<'a> {
     }
 
     /// The counters and lists of the status, for a merge patch.
-    pub(super) fn status(&self, job: &Value) -> Value {
+    pub(super) fn status(&self, job: Job<'_>) -> Value {
         let mut status = json!({"succeeded": count(self.succeeded.counted), "failed": count(self.failed.counted)});
         let (succeeded, failed) = (self.succeeded.uncounted(), self.failed.uncounted());
-        let stored = &job["status"]["uncountedTerminatedPods"];
+        let stored = job.status().uncounted_terminated_pods().json();
         if stored.is_null() || stored["succeeded"] != succeeded || stored["failed"] != failed {
             status["uncountedTerminatedPods"] = json!({"succeeded": succeeded, "failed": failed});
         }
         status["completedIndexes"] = Some(self.completed_indexes.to_string()).filter(|text| !text.is_empty()).into();
-        if !job["spec"]["backoffLimitPerIndex"].is_null() {
+        if job.spec().backoff_limit_per_index().is_some() {
             status["failedIndexes"] = self.failed_indexes.to_string().into();
         }
         status

@@ -43,7 +43,7 @@ fn status(h: &Harness, fields: &str) -> String {
 /// The type and the reason of the last condition of a finished Job.
 fn end(h: &Harness) -> String {
     let (_, job) = read(&h.world.view(), &key_of("job/j")).unwrap();
-    finished(&job).map(|end| format!("{} {}", end["type"], end["reason"]).replace('"', "")).unwrap_or_default()
+    Job(&job).finished().map(|end| format!("{} {}", end.r#type(), end.reason())).unwrap_or_default()
 }
 
 fn on_exit(action: &str, code: i64) -> String {

@@ -1,14 +1,11 @@
 //! Whether a Job has succeeded or failed. The status keeps the first verdict, as `SuccessCriteriaMet` or `FailureTarget`.
 
-use std::time::Duration;
-
 use coracle_api::indexes::Indexes;
+use coracle_api::typed::{Job, SuccessPolicyRule, seconds};
 use coracle_base::Timestamp;
-use serde_json::Value;
 
 use super::policy::restarts;
 use super::tally::Tally;
-use crate::object::{condition, list, number, text, time};
 
 #[derive(Clone, Debug)]
 pub(super) struct Verdict {
@@ -23,21 +20,20 @@ impl Verdict {
     }
 
     /// The verdict in the Job's status.
-    pub(super) fn stored(job: &Value) -> Option<Self> {
+    pub(super) fn stored(job: Job<'_>) -> Option<Self> {
         [("SuccessCriteriaMet", true), ("FailureTarget", false)].into_iter().find_map(|(name, succeeded)| {
-            let found =
-                condition(list(&job["status"]["conditions"]), name).filter(|found| found["status"] == "True")?;
-            Some(Self::new(succeeded, text(&found["reason"]), text(&found["message"])))
+            let found = job.status().conditions().of_type(name);
+            found.is_true().then(|| Self::new(succeeded, found.reason(), found.message()))
         })
     }
 
     /// The verdict that the pods and the time call for. A reason to fail wins over a reason to succeed.
-    pub(super) fn reach(job: &Value, tally: &Tally<'_>, now: Timestamp) -> Option<Self> {
-        let spec = &job["spec"];
-        let (limit, completions) = (number(&spec["backoffLimit"], 6), number(&spec["completions"], 1));
-        let restarts_in_place = spec["template"]["spec"]["restartPolicy"] == "OnFailure";
+    pub(super) fn reach(job: Job<'_>, tally: &Tally<'_>, now: Timestamp) -> Option<Self> {
+        let spec = job.spec();
+        let (limit, completions) = (spec.backoff_limit().unwrap_or(6), spec.completions().unwrap_or(1));
+        let restarts_in_place = spec.template().spec().restart_policy() == "OnFailure";
         let failed_indexes = tally.failed_indexes.count();
-        let mut success_rules = list(&spec["successPolicy"]["rules"]).iter();
+        let mut success_rules = spec.success_policy().rules();
         Some(if let Some(message) = &tally.fatal {
             Self::new(false, "PodFailurePolicy", message)
         } else if tally.failures() > limit
@@ -46,7 +42,7 @@ impl Verdict {
             Self::new(false, "BackoffLimitExceeded", "Job has reached the specified backoff limit")
         } else if deadline(job).is_some_and(|at| at <= now) {
             Self::new(false, "DeadlineExceeded", "Job was active longer than specified deadline")
-        } else if failed_indexes > number(&spec["maxFailedIndexes"], i64::MAX) {
+        } else if failed_indexes > spec.max_failed_indexes().unwrap_or(i64::MAX) {
             Self::new(
                 false,
                 "MaxFailedIndexesExceeded",
@@ -72,18 +68,18 @@ pub(super) fn event_reason(reason: &str) -> &'static str {
 }
 
 /// When `activeDeadlineSeconds` runs out. A suspended Job has no deadline.
-pub(super) fn deadline(job: &Value) -> Option<Timestamp> {
-    let seconds = job["spec"]["activeDeadlineSeconds"].as_u64().filter(|_| job["spec"]["suspend"] != true)?;
-    Some(time(&job["status"]["startTime"])? + Duration::from_secs(seconds))
+pub(super) fn deadline(job: Job<'_>) -> Option<Timestamp> {
+    let limit = job.spec().active_deadline_seconds().filter(|_| job.spec().suspend() != Some(true))?;
+    Some(job.status().start_time()? + seconds(limit))
 }
 
-fn is_met(rule: &Value, completed: &Indexes) -> bool {
-    let (reached, all) = match rule["succeededIndexes"].as_str() {
+fn is_met(rule: SuccessPolicyRule<'_>, completed: &Indexes) -> bool {
+    let (reached, all) = match rule.succeeded_indexes() {
         Some(text) => {
             let required = Indexes::parse(text, i64::MAX).unwrap_or_default();
             (required.count_common(completed), required.count())
         }
         None => (completed.count(), i64::MAX),
     };
-    reached >= number(&rule["succeededCount"], all).max(1)
+    reached >= rule.succeeded_count().unwrap_or(all).max(1)
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{Harness, World};
+use crate::testing::{Harness, World, list, text};
 
 fn harness(fixture: &str) -> Harness {
     Harness::new(vec![Box::new(NodeLifecycleController::default())], fixture)

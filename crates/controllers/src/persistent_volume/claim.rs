@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
-use coracle_api::storage::{self, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Decoded, attribute, capacity, requested};
+use coracle_api::storage::{self, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Decoded, attribute};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{is_held_by, provision, uses};
+use super::{provision, uses};
 use crate::Action;
-use crate::object::{notice, patch, patch_status, read, set_finalizer, text, warning};
+use crate::object::{is_held_by, notice, patch, patch_status, read, set_finalizer, warning};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
-pub(super) fn reconcile(view: &View, object: &Object, claim: &Value) -> Vec<Action> {
+pub(super) fn reconcile(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -> Vec<Action> {
     let key = object.key();
     let mounts = |pod: &Arc<Object>| {
         uses(pod, key)
@@ -24,36 +25,37 @@ pub(super) fn reconcile(view: &View, object: &Object, claim: &Value) -> Vec<Acti
     if is_held_by(object, CLAIM_PROTECTION) && !view.list(&PODS, Some(&key.namespace)).any(mounts) {
         return vec![set_finalizer(object, CLAIM_PROTECTION, false)];
     }
-    match storage::volume_of(claim) {
+    match claim.volume_key() {
         Some(volume) => follow_named(view, object, claim, &volume),
-        None if object.metadata().deletion_timestamp.is_some() => Vec::new(),
+        None if object.is_terminating() => Vec::new(),
         None => find_volume(view, object, claim),
     }
 }
 
-fn find_volume(view: &View, object: &Object, claim: &Value) -> Vec<Action> {
+fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -> Vec<Action> {
     let volumes = |claim: &str| {
         view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim).filter_map(|one| read(view, one.key()))
     };
     let suits = |(_, volume): &Decoded| {
-        storage::is_reserved_for(volume, claim)
-            && capacity(volume) >= requested(claim)
-            && volume["spec"]["volumeMode"] == claim["spec"]["volumeMode"]
+        let volume = PersistentVolume(volume);
+        volume.is_reserved_for(claim)
+            && volume.capacity() >= claim.requested()
+            && volume.spec().volume_mode() == claim.spec().volume_mode()
     };
     if let Some(reserved) = volumes(&storage::claim_attribute(object.key())).find(suits) {
         return bind(object, claim, &reserved);
     }
-    let class_key = storage::class_of(claim);
+    let class_key = storage::class_of(claim.json());
     let class = view.typed::<Value>(&class_key);
-    if !class.as_deref().is_some_and(storage::waits_for_consumer)
+    if !class.as_deref().map(StorageClass).is_some_and(StorageClass::waits_for_consumer)
         && let Some(best) = storage::offers(claim, volumes("")).first()
     {
         return bind(object, claim, best);
     }
     if let Some(class) = class {
-        return provision::provide(view, object, claim, &class);
+        return provision::provide(view, object, claim, StorageClass(&class));
     }
-    vec![match (storage::class_name(claim), storage::default_class(view.list(&STORAGE_CLASSES, None))) {
+    vec![match (storage::class_name(claim.json()), storage::default_class(view.list(&STORAGE_CLASSES, None))) {
         (None, Some(default)) => patch(object, None, json!({"spec": {"storageClassName": default}})),
         (None | Some(""), _) => notice(
             object,
@@ -66,10 +68,11 @@ fn find_volume(view: &View, object: &Object, claim: &Value) -> Vec<Action> {
     }]
 }
 
-fn follow_named(view: &View, object: &Object, claim: &Value, key: &ObjectKey) -> Vec<Action> {
-    let was_bound = claim["metadata"]["annotations"][BIND_COMPLETED].is_string();
+fn follow_named(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>, key: &ObjectKey) -> Vec<Action> {
+    let was_bound = claim.metadata().annotations().get(BIND_COMPLETED).is_some();
     let lost = |reason, message: &str| {
-        let status = patch_status(object, claim, json!({"phase": "Lost", "accessModes": null, "capacity": null}));
+        let status =
+            patch_status(object, claim.json(), json!({"phase": "Lost", "accessModes": null, "capacity": null}));
         status.map_or_else(Vec::new, |status| status.then(warning(object, reason, message)).into())
     };
     let name = &key.name;
@@ -78,13 +81,15 @@ fn follow_named(view: &View, object: &Object, claim: &Value, key: &ObjectKey) ->
             lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!")
         }
         None => vec![notice(object, "FailedBinding", format!("volume {name:?} does not exist"))],
-        Some(volume) if storage::is_reserved_for(&volume.1, claim) => bind(object, claim, &volume),
-        Some(volume) if volume.1["spec"]["claimRef"].is_null() => match obstacle(claim, &volume.1) {
-            Some(why) => {
-                vec![warning(object, "VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {why}"))]
+        Some(volume) if PersistentVolume(&volume.1).is_reserved_for(claim) => bind(object, claim, &volume),
+        Some(volume) if !PersistentVolume(&volume.1).spec().claim_ref().exists() => {
+            match obstacle(claim, PersistentVolume(&volume.1)) {
+                Some(why) => {
+                    vec![warning(object, "VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {why}"))]
+                }
+                None => bind(object, claim, &volume),
             }
-            None => bind(object, claim, &volume),
-        },
+        }
         Some(_) if was_bound => {
             lost("ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly")
         }
@@ -97,17 +102,18 @@ fn follow_named(view: &View, object: &Object, claim: &Value, key: &ObjectKey) ->
 /// Why a claim may not take the free volume that it names. A bound claim gets its volume back, also after its request has grown.
 ///
 /// Only the status proves a binding, because the claim's author cannot write it.
-fn obstacle(claim: &Value, volume: &Value) -> Option<&'static str> {
-    storage::mismatch(claim, volume).filter(|_| claim["status"]["phase"] != "Bound")
+fn obstacle(claim: PersistentVolumeClaim<'_>, volume: PersistentVolume<'_>) -> Option<&'static str> {
+    volume.mismatch(claim).filter(|_| claim.status().phase() != "Bound")
 }
 
 /// One write of a binding. Each write wakes the claim for the next.
-fn bind(object: &Object, claim: &Value, (stored, volume): &Decoded) -> Vec<Action> {
-    let spec = &volume["spec"];
-    if spec["claimRef"]["uid"].is_null() {
-        return vec![patch(stored, None, storage::reservation(volume, claim))];
+fn bind(object: &Object, claim: PersistentVolumeClaim<'_>, (stored, volume): &Decoded) -> Vec<Action> {
+    let volume = PersistentVolume(volume);
+    let spec = volume.spec();
+    if spec.claim_ref().uid().is_empty() {
+        return vec![patch(stored, None, volume.reservation(claim))];
     }
-    if storage::volume_of(claim).is_none() {
+    if claim.volume_key().is_none() {
         let annotations = json!({BIND_COMPLETED: "yes", BOUND_BY_CONTROLLER: "yes"});
         return vec![patch(
             object,
@@ -115,24 +121,26 @@ fn bind(object: &Object, claim: &Value, (stored, volume): &Decoded) -> Vec<Actio
             json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": &*stored.key().name}}),
         )];
     }
-    if claim["metadata"]["annotations"][BIND_COMPLETED].is_null() {
+    if claim.metadata().annotations().get(BIND_COMPLETED).is_none() {
         return vec![patch(object, None, json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}}))];
     }
-    if claim["status"]["phase"] != "Bound" {
+    if claim.status().phase() != "Bound" {
         let status = json!({
-            "phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["capacity"],
-            "currentVolumeAttributesClassName": spec["volumeAttributesClassName"],
+            "phase": "Bound", "accessModes": spec.access_modes().json(), "capacity": spec.capacity().json(),
+            "currentVolumeAttributesClassName": spec.volume_attributes_class_name(),
         });
-        return Vec::from_iter(patch_status(object, claim, status));
+        return Vec::from_iter(patch_status(object, claim.json(), status));
     }
-    let size = &claim["spec"]["resources"]["requests"]["storage"];
-    match (storage::local_node(volume), requested(claim) > capacity(volume)) {
+    let size = &claim.spec().resources().requests().json()["storage"];
+    match (volume.local_node(), claim.requested() > volume.capacity()) {
         (Some(_), true) => {
-            let message = format!("volume {} now has {}", stored.key().name, text(size));
+            let message = format!("volume {} now has {}", stored.key().name, size.as_str().unwrap_or_default());
             let resize = patch(stored, None, json!({"spec": {"capacity": {"storage": size}}}));
             resize.then(notice(object, "VolumeResizeSuccessful", message)).into()
         }
-        (Some(_), false) => Vec::from_iter(patch_status(object, claim, json!({"capacity": spec["capacity"]}))),
+        (Some(_), false) => {
+            Vec::from_iter(patch_status(object, claim.json(), json!({"capacity": spec.capacity().json()})))
+        }
         (None, true) => {
             vec![notice(object, "ExternalExpanding", "waiting for an external controller to expand this PVC")]
         }
@@ -147,8 +155,9 @@ mod tests {
     #[test]
     fn only_a_bound_claim_takes_a_free_volume_that_does_not_match() {
         let volume = json!({"spec": {"storageClassName": "fast"}});
-        let refused =
-            ["Pending", "Lost", "Bound"].map(|phase| obstacle(&json!({"status": {"phase": phase}}), &volume).is_some());
+        let refused = ["Pending", "Lost", "Bound"].map(|phase| {
+            obstacle(PersistentVolumeClaim(&json!({"status": {"phase": phase}})), PersistentVolume(&volume)).is_some()
+        });
         assert_eq!(refused, [true, true, false]);
     }
 }

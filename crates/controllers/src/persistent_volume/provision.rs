@@ -1,32 +1,38 @@
 //! A new volume for a claim that no existing volume serves, or the Event that says why the claim waits.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
-use coracle_api::storage::{self, LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, attribute};
+use coracle_api::storage::{LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, attribute};
+use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{PROVISIONED_BY, is_ready};
+use super::PROVISIONED_BY;
 use crate::Action;
-use crate::object::{list, notice, patch, text, value_of, warning};
+use crate::object::{notice, patch, value_of, warning};
 
 /// The annotations by which an external provisioner finds its claims.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
 
-pub(super) fn provide(view: &View, object: &Object, claim: &Value, class: &Value) -> Vec<Action> {
-    let (annotations, provisioner) = (&claim["metadata"]["annotations"], text(&class["provisioner"]));
+pub(super) fn provide(
+    view: &View,
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+    class: StorageClass<'_>,
+) -> Vec<Action> {
+    let (annotations, provisioner) = (claim.metadata().annotations(), class.provisioner());
     let annotate = |annotations: Value| vec![patch(object, None, json!({"metadata": {"annotations": annotations}}))];
     let failed = |why: String| vec![warning(object, "ProvisioningFailed", why)];
     if let Some(field) = unsupported(claim, class).filter(|_| provisioner == LOCAL_DRIVER) {
         return failed(format!("{LOCAL_DRIVER} makes empty folders and does not support {field}"));
     }
-    let selected = annotations[SELECTED_NODE].as_str();
+    let selected = annotations.get(SELECTED_NODE);
     if selected.is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_none()) {
         return annotate(json!({SELECTED_NODE: null}));
     }
     match provisioner {
-        _ if selected.is_none() && storage::waits_for_consumer(class) => {
+        _ if selected.is_none() && class.waits_for_consumer() => {
             vec![notice(object, "WaitForFirstConsumer", "waiting for first consumer to be created before binding")]
         }
         NO_PROVISIONER => failed("no existing volume suits the claim, and its class has no provisioner".into()),
@@ -34,7 +40,7 @@ pub(super) fn provide(view: &View, object: &Object, claim: &Value, class: &Value
             Some(node) => local_volume(object, claim, class, node),
             None => failed("no ready node that the class allows can take the volume".into()),
         },
-        _ if annotations[PROVISIONER] != provisioner => {
+        _ if annotations.get(PROVISIONER) != Some(provisioner) => {
             annotate(json!({PROVISIONER: provisioner, PROVISIONER_BETA: provisioner}))
         }
         _ => {
@@ -46,48 +52,45 @@ pub(super) fn provide(view: &View, object: &Object, claim: &Value, class: &Value
     }
 }
 
-fn unsupported(claim: &Value, class: &Value) -> Option<&'static str> {
-    let spec = &claim["spec"];
+fn unsupported(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Option<&'static str> {
+    let spec = claim.spec();
     let asked = [
-        (spec["volumeMode"] == "Block", "volumeMode: Block"),
-        (spec["selector"].is_object(), "a selector"),
-        (spec["dataSourceRef"].is_object(), "a dataSource"),
-        (!text(&spec["volumeAttributesClassName"]).is_empty(), "a VolumeAttributesClass"),
-        (!list(&class["mountOptions"]).is_empty(), "mountOptions"),
-        (class["parameters"].as_object().is_some_and(|all| !all.is_empty()), "parameters"),
+        (spec.volume_mode() == Some("Block"), "volumeMode: Block"),
+        (spec.selector().is_object(), "a selector"),
+        (spec.data_source_ref().exists(), "a dataSource"),
+        (!spec.volume_attributes_class_name().unwrap_or_default().is_empty(), "a VolumeAttributesClass"),
+        (!class.mount_options().is_empty(), "mountOptions"),
+        (!class.parameters().is_empty(), "parameters"),
     ];
     asked.into_iter().find_map(|(is_asked, field)| is_asked.then_some(field))
 }
 
 /// The node for a class that binds at once: untainted if possible, and then with the fewest volumes.
-fn emptiest_node<'a>(view: &'a View, class: &Value) -> Option<&'a str> {
-    let allowed = view.list(&NODES, None).filter(|node| storage::allows(class, &node.metadata().labels));
+fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str> {
+    let allowed = view.list(&NODES, None).filter(|node| class.allows(&node.metadata().labels));
     let ranked = allowed.filter_map(|object| {
-        let node = value_of(view, object).filter(|node| is_ready(node) && node["spec"]["unschedulable"] != true)?;
-        let name = &*object.key().name;
-        Some((
-            list(&node["spec"]["taints"]).len(),
-            view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name).count(),
-            name,
-        ))
+        let value = value_of(view, object)?;
+        let (node, name) = (Node(&value), &*object.key().name);
+        let volumes = || view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name).count();
+        (node.is_ready() && !node.spec().unschedulable()).then(|| (node.spec().taints().len(), volumes(), name))
     });
     ranked.min().map(|(.., name)| name)
 }
 
-fn local_volume(object: &Object, claim: &Value, class: &Value, node: &str) -> Vec<Action> {
-    let name = format!("pvc-{}", text(&claim["metadata"]["uid"]));
+fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>, node: &str) -> Vec<Action> {
+    let name = format!("pvc-{}", claim.metadata().uid());
     let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
     let volume = json!({
         "kind": "PersistentVolume", "apiVersion": "v1",
         "metadata": {"name": name, "annotations": {PROVISIONED_BY: LOCAL_DRIVER}},
         "spec": {
-            "accessModes": claim["spec"]["accessModes"],
-            "capacity": {"storage": claim["spec"]["resources"]["requests"]["storage"]},
-            "claimRef": storage::reservation(&Value::Null, claim)["spec"]["claimRef"],
+            "accessModes": claim.spec().access_modes().json(),
+            "capacity": {"storage": claim.spec().resources().requests().json()["storage"]},
+            "claimRef": PersistentVolume(&Value::Null).reservation( claim)["spec"]["claimRef"],
             "csi": {"driver": LOCAL_DRIVER, "volumeHandle": name, "volumeAttributes": {"node": node}},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
-            "persistentVolumeReclaimPolicy": class["reclaimPolicy"],
-            "storageClassName": class["metadata"]["name"],
+            "persistentVolumeReclaimPolicy": class.reclaim_policy(),
+            "storageClassName": class.metadata().name(),
         },
     });
     let create = Action::Create { key: ObjectKey::new(PERSISTENT_VOLUMES, "", &name), object: volume };

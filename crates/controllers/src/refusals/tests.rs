@@ -8,7 +8,7 @@ use coracle_base::Rng;
 use expect_test::expect;
 
 use super::*;
-use crate::testing::Harness;
+use crate::testing::{Harness, list};
 
 const WHY: &str = "the policy says no";
 const WIDGETS: &str = r#"crd/widgets.example.com spec={"scope":"Namespaced","names":{"kind":"Widget","plural":"widgets"},"versions":[{"name":"v1","served":true,"storage":true}]}"#;
@@ -113,7 +113,7 @@ fn reports(h: &Harness) -> String {
     let view = h.world.view();
     for object in view.resources().iter().flat_map(|resource| view.list(resource, None)) {
         let value = object.value(None);
-        let conditions = crate::object::list(&value["status"]["conditions"]).iter();
+        let conditions = list(&value["status"]["conditions"]).iter();
         let quoting = conditions.filter(|condition| condition["message"].to_string().contains(WHY));
         reports.extend(quoting.map(|one| format!("{}={}", one["type"], one["reason"]).replace('"', "")));
     }

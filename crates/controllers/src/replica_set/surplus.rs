@@ -10,7 +10,7 @@ use super::status::Counts;
 use crate::Context;
 use crate::pod::PodEntry;
 use crate::pod_index::members;
-use crate::workload::{BATCH_MAX, Workload, first_to_go, min_ready};
+use crate::workload::{BATCH_MAX, Owner, first_to_go, min_ready};
 
 /// A ranking covers one in this many pods, so a deletion costs the same in a set of any size.
 const RANKED_ONE_IN: usize = 10;
@@ -29,7 +29,7 @@ impl Ranking {
     pub(super) fn take(
         &mut self,
         context: Context<'_>,
-        set: &Workload<'_>,
+        set: &Owner<'_>,
         counts: &Counts,
         surplus: usize,
     ) -> Vec<PodEntry> {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{World, run};
+use crate::testing::{World, list, run};
 
 const NODES_OF_TWO: &str = r#"
     node/n1 Ready=True status.addresses=[{"type":"InternalIP","address":"192.0.2.1"}]
@@ -14,7 +14,7 @@ fn ingress(world: &mut World, service: &str) -> Vec<String> {
     run(&mut ServiceLoadBalancerController, service, world);
     let text = world.field(service, "status.loadBalancer");
     let balancer: Value = serde_json::from_str(&text).unwrap_or_default();
-    list(&balancer["ingress"]).iter().map(|ingress| super::text(&ingress["ip"]).to_owned()).collect()
+    list(&balancer["ingress"]).iter().map(|ingress| ingress["ip"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]

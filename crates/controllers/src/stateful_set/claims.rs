@@ -3,6 +3,7 @@
 //! The controller never deletes a claim. It sets the claim's owner by the retention policy, and the garbage collector deletes.
 
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, STATEFUL_SET};
+use coracle_api::typed::{List, PersistentVolumeClaim, StringMap, Volume};
 use coracle_api::{Gvk, Object, ObjectKey, OwnerReference};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use super::{Ordinals, set_named, split};
 use crate::Action;
 use crate::garbage_collector::is_garbage;
-use crate::object::{controller_reference, from_template, list, owner_references, patch, text};
+use crate::object::{controller_reference, from_template, owner_references, patch};
 
 /// The sets that a claim may belong to. The names of templates and of sets may both contain dashes.
 pub(super) fn sets_of(view: &View, claim: &Object) -> Vec<ObjectKey> {
@@ -19,38 +20,38 @@ pub(super) fn sets_of(view: &View, claim: &Object) -> Vec<ObjectKey> {
 }
 
 impl Ordinals<'_> {
-    fn templates(&self) -> &[Value] {
-        list(&self.spec["volumeClaimTemplates"])
+    fn templates(&self) -> List<'_, PersistentVolumeClaim<'_>> {
+        self.spec.volume_claim_templates()
     }
 
     fn has_template(&self, name: &str) -> bool {
-        self.templates().iter().any(|template| template["metadata"]["name"] == name)
+        self.templates().any(|template| template.metadata().name() == name)
     }
 
     /// Each template with the key of its claim.
-    pub(super) fn claims(&self, ordinal: i64) -> impl Iterator<Item = (&Value, ObjectKey)> {
+    pub(super) fn claims(&self, ordinal: i64) -> impl Iterator<Item = (PersistentVolumeClaim<'_>, ObjectKey)> {
         let set = self.round.set.object.key();
-        self.templates().iter().map(move |template| {
-            let name = format!("{}-{}-{ordinal}", text(&template["metadata"]["name"]), set.name);
+        self.templates().map(move |template| {
+            let name = format!("{}-{}-{ordinal}", template.metadata().name(), set.name);
             (template, ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &set.namespace, &name))
         })
     }
 
     /// The volumes of a pod. A claim takes the place of a volume of its template's name.
-    pub(super) fn volumes(&self, of_template: &Value, ordinal: i64) -> Value {
+    pub(super) fn volumes(&self, of_template: List<'_, Volume<'_>>, ordinal: i64) -> Value {
         let claimed = self.claims(ordinal).map(|(template, key)| {
-            json!({"name": template["metadata"]["name"], "persistentVolumeClaim": {"claimName": &*key.name}})
+            json!({"name": template.metadata().name(), "persistentVolumeClaim": {"claimName": &*key.name}})
         });
-        let others = list(of_template).iter().filter(|volume| !self.has_template(text(&volume["name"])));
-        claimed.chain(others.cloned()).collect()
+        let others = of_template.filter(|volume| !self.has_template(volume.name()));
+        claimed.chain(others.map(|volume| volume.json().clone())).collect()
     }
 
     pub(super) fn missing_claims(&self, ordinal: i64) -> impl Iterator<Item = Action> {
         let missing = self.claims(ordinal).filter(|(_, key)| self.round.context.view.object(key).is_none());
         missing.map(move |(template, key)| {
-            let mut object = from_template(template, &PERSISTENT_VOLUME_CLAIM, &key.name);
-            for (name, value) in self.spec["selector"]["matchLabels"].as_object().into_iter().flatten() {
-                object["metadata"]["labels"][name] = value.clone();
+            let mut object = from_template(template.json(), &PERSISTENT_VOLUME_CLAIM, &key.name);
+            for (name, value) in StringMap(&self.spec.selector()["matchLabels"]).entries() {
+                object["metadata"]["labels"][name] = value.into();
             }
             if let Some((owner, gvk)) = self.owner(ordinal) {
                 object["metadata"]["ownerReferences"] = json!([controller_reference(owner, &gvk)]);
@@ -62,20 +63,19 @@ impl Ordinals<'_> {
     /// A claim that is being deleted, or has lost its owners. A new pod would write to a volume that is about to go.
     pub(super) fn doomed_claim(&self, ordinal: i64) -> Option<ObjectKey> {
         let view = self.round.context.view;
-        self.claims(ordinal).map(|(_, key)| key).find(|key| {
-            view.object(key)
-                .is_some_and(|claim| claim.metadata().deletion_timestamp.is_some() || is_garbage(view, claim))
-        })
+        self.claims(ordinal)
+            .map(|(_, key)| key)
+            .find(|key| view.object(key).is_some_and(|claim| claim.is_terminating() || is_garbage(view, claim)))
     }
 
     /// The object whose deletion takes the claims of an ordinal along.
     fn owner(&self, ordinal: i64) -> Option<(&Object, Gvk)> {
-        let policy = &self.spec["persistentVolumeClaimRetentionPolicy"];
+        let policy = self.spec.persistent_volume_claim_retention_policy();
         match self.pods.get(&ordinal) {
-            Some(entry) if policy["whenScaled"] == "Delete" && !self.wanted.contains(&ordinal) => {
+            Some(entry) if policy.when_scaled() == "Delete" && !self.wanted.contains(&ordinal) => {
                 Some((&*entry.object, POD))
             }
-            _ => (policy["whenDeleted"] == "Delete").then_some((self.round.set.object, STATEFUL_SET)),
+            _ => (policy.when_deleted() == "Delete").then_some((self.round.set.object, STATEFUL_SET)),
         }
     }
 

@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::CONTROLLER_REVISIONS;
+use coracle_api::typed::{ControllerRevision, Workload};
 use coracle_api::{Object, ObjectKey, canonical_json};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{BATCH_MAX, Workload};
+use super::{BATCH_MAX, Owner};
 use crate::Action;
-use crate::object::{controller_reference, delete, number, patch, selector_of, value_of};
+use crate::object::{controller_reference, delete, patch, selector_of, value_of};
 
 /// No vowels, so that no word appears: the alphabet of generated names.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
@@ -43,11 +44,11 @@ impl Revision {
 
     /// The pod template. A client may have written any JSON there.
     pub(crate) fn template(&self) -> &Value {
-        &self.value["data"]["spec"]["template"]
+        Workload(ControllerRevision(&self.value).data()).spec().template().json()
     }
 
     fn number(&self) -> i64 {
-        number(&self.value["revision"], 0)
+        ControllerRevision(&self.value).revision()
     }
 }
 
@@ -62,7 +63,7 @@ pub(crate) struct History {
 
 impl History {
     /// The history, or the actions that must come first: adopting revisions, or making the template the newest one.
-    pub(super) fn of(view: &View, set: &Workload<'_>, hash_label: &str) -> Result<Self, Vec<Action>> {
+    pub(super) fn of(view: &View, set: &Owner<'_>, hash_label: &str) -> Result<Self, Vec<Action>> {
         let (selector, mut revisions, mut adoptions) = (selector_of(set.value), Vec::new(), Vec::new());
         for object in view.list(&CONTROLLER_REVISIONS, Some(&set.object.key().namespace)) {
             match object.metadata().controller() {
@@ -80,7 +81,7 @@ impl History {
             return Err(adoptions);
         }
         revisions.sort_by_key(Revision::number);
-        let mut template = set.value["spec"]["template"].clone();
+        let mut template = Workload(set.value).spec().template().json().clone();
         template["$patch"] = "replace".into();
         let highest = revisions.last().map_or(0, Revision::number);
         let next = highest.saturating_add(1);
@@ -94,17 +95,19 @@ impl History {
     /// Deletes the oldest revisions beyond `revisionHistoryLimit`. Those whose `label_of` is in `used` stay and do not count.
     pub(super) fn prune(&self, set: &Value, used: &BTreeSet<&str>, label_of: fn(&Revision) -> &str) -> Vec<Action> {
         // A StatefulSet with a negative limit keeps all.
-        let limit = usize::try_from(number(&set["spec"]["revisionHistoryLimit"], 10)).unwrap_or(usize::MAX);
-        let unused = self.older.iter().rev().filter(|revision| {
-            !used.contains(label_of(revision)) && revision.object.metadata().deletion_timestamp.is_none()
-        });
+        let limit = usize::try_from(Workload(set).spec().revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX);
+        let unused = self
+            .older
+            .iter()
+            .rev()
+            .filter(|revision| !used.contains(label_of(revision)) && !revision.object.is_terminating());
         unused.skip(limit).take(BATCH_MAX).map(|revision| delete(&revision.object, None)).collect()
     }
 }
 
 /// Creates the revision of a template. If its name is taken, counts a collision, which changes the hash.
-fn record(view: &View, set: &Workload<'_>, template: Value, hash_label: &str, revision: i64) -> Action {
-    let collisions = number(&set.value["status"]["collisionCount"], 0);
+fn record(view: &View, set: &Owner<'_>, template: Value, hash_label: &str, revision: i64) -> Action {
+    let collisions = Workload(set.value).status().collision_count().unwrap_or(0);
     let hash = template_hash(&template, collisions);
     let prefix: String = set.object.key().name.chars().take(PREFIX_MAX).collect();
     let name = format!("{}-{hash}", prefix.trim_end_matches('.'));
@@ -121,7 +124,7 @@ fn record(view: &View, set: &Workload<'_>, template: Value, hash_label: &str, re
             "name": name,
             "labels": labels,
             // `kubectl rollout history` reads the change cause here.
-            "annotations": set.value["metadata"]["annotations"],
+            "annotations": Workload(set.value).metadata().annotations().json(),
             "ownerReferences": [controller_reference(set.object, &set.gvk)],
         },
         "data": {"spec": {"template": template}},

@@ -5,14 +5,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_api::typed::WorkloadStatus;
 use coracle_api::{Gvk, Object, ObjectKey, Uid};
 use coracle_store::View;
 use serde_json::Value;
 
-use super::{Batches, History, Hold, REST_PER_POD, Revision, Workload, min_ready};
-use crate::object::{label, patch_status, read, text};
+use super::{Batches, History, Hold, Owner, REST_PER_POD, Revision, min_ready};
+use crate::object::{label, patch_status, read, warning};
 use crate::pod::PodEntry;
-use crate::{Action, Context, EventType, Outcome};
+use crate::{Action, Context, Outcome};
 
 /// The label that names a pod's revision.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
@@ -37,7 +38,7 @@ pub(crate) struct Kind {
 #[derive(Debug)]
 pub(crate) struct Round<'a> {
     pub(crate) context: Context<'a>,
-    pub(crate) set: Workload<'a>,
+    pub(crate) set: Owner<'a>,
     pub(crate) history: History,
     /// All pods of the set.
     pub(crate) pods: Vec<PodEntry>,
@@ -78,8 +79,7 @@ impl Slotted {
         decide: impl FnOnce(&Round<'_>, &mut Batches, &mut Vec<Action>) -> Value,
     ) -> Outcome {
         let Context { view, pods, now, .. } = context;
-        let Some((object, value)) = read(view, key).filter(|(set, _)| set.metadata().deletion_timestamp.is_none())
-        else {
+        let Some((object, value)) = read(view, key).filter(|(set, _)| !set.is_terminating()) else {
             self.forget(key);
             return Outcome::default();
         };
@@ -87,7 +87,7 @@ impl Slotted {
         if progress.uid != object.metadata().uid {
             *progress = Progress { uid: object.metadata().uid.clone(), ..Progress::default() };
         }
-        let set = Workload { object: &object, value: &value, gvk: kind.gvk.clone(), finalizer: None };
+        let set = Owner { object: &object, value: &value, gvk: kind.gvk.clone(), finalizer: None };
         let mut actions = Vec::new();
         // An ended orphan still holds the name of its slot, so the set adopts it in order to replace it.
         let pods = set.claim_where(pods, |pod| (kind.is_member)(&object, pod), |_| true, &mut actions);
@@ -107,7 +107,7 @@ impl Slotted {
             } else {
                 let message =
                     format!("Replacing pod {}: its phase is {}", entry.object.key().name, entry.pod.status.phase);
-                events.push(set.event(EventType::Warning, kind.failed_reason, message));
+                events.push(warning(set.object, kind.failed_reason, message));
                 ended.push(entry.clone());
             }
         }
@@ -117,8 +117,11 @@ impl Slotted {
         let mut status = decide(&round, &mut progress.batches, &mut changes);
         status["observedGeneration"] = object.metadata().generation.into();
         let used = round.pods.iter().map(|entry| label(&entry.object, REVISION_LABEL));
-        let pruned =
-            round.history.prune(&value, &used.chain([text(&status["currentRevision"])]).collect(), kind.label_of);
+        let pruned = round.history.prune(
+            &value,
+            &used.chain([WorkloadStatus(&status).current_revision()]).collect(),
+            kind.label_of,
+        );
         let rest = if changes.is_empty() {
             progress.batches.start_over();
             REST_PER_POD * round.pods.len() as u32

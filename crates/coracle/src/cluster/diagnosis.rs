@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::{EVENTS, PODS};
+use coracle_api::typed::PodStatus;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::Value;
@@ -68,8 +69,7 @@ fn reason(state: &Value) -> String {
 /// Why a pod is not ready; `None` for a pod that is ready or has succeeded.
 fn trouble(status: &Value) -> Option<String> {
     let list = |field: &str| status[field].as_array().into_iter().flatten();
-    let is_ready = list("conditions").any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-    if is_ready || status["phase"] == "Succeeded" {
+    if PodStatus(status).ready().is_true() || status["phase"] == "Succeeded" {
         return None;
     }
     let stopped = list("initContainerStatuses").chain(list("containerStatuses")).find_map(|container| {

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use coracle_api::json::{entries, items, object_mut, present_mut, restore, set, text};
+use coracle_api::typed::{Condition, Node};
 use coracle_api::{Cause, ObjectKey, Status, resources};
 use coracle_base::Now;
 use coracle_store::{Pool, Render, Settlement, Want};
@@ -202,9 +203,7 @@ impl Strategy for NodeStrategy {
 }
 
 fn state(object: &Value) -> String {
-    let conditions = items(&object["status"], "conditions");
-    let ready = conditions.iter().find(|condition| text(condition, "type") == "Ready");
-    let ready = match ready.map(|condition| text(condition, "status")) {
+    let ready = match Node(object).ready().present().map(Condition::status) {
         Some("True") => "Ready",
         Some(_) => "NotReady",
         None => "Unknown",

@@ -2,6 +2,7 @@
 
 use coracle_api::json::{entries, items, restore, set, text};
 use coracle_api::storage::{VOLUME_PROTECTION, attribute};
+use coracle_api::typed::PersistentVolume;
 use coracle_api::{Attributes, Quantity, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
@@ -148,7 +149,7 @@ impl Strategy for VolumeStrategy {
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
-        let node = storage::local_node(object).unwrap_or_default();
+        let node = PersistentVolume(object).local_node().unwrap_or_default();
         Attributes::from([(attribute::CLAIM.into(), claim(object)), (attribute::NODE.into(), node.into())])
     }
 }

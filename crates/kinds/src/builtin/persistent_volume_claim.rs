@@ -2,7 +2,8 @@
 
 use coracle_api::json::{restore, set, text};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
-use coracle_api::storage::{CLAIM_PROTECTION, attribute, requested};
+use coracle_api::storage::{CLAIM_PROTECTION, attribute};
+use coracle_api::typed::PersistentVolumeClaim;
 use coracle_api::{Attributes, Quantity, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
@@ -69,7 +70,9 @@ impl Strategy for ClaimStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         align_sources(&mut object["spec"]);
-        if old["status"]["phase"] != "Bound" || requested(object) <= requested(old) {
+        if old["status"]["phase"] != "Bound"
+            || PersistentVolumeClaim(object).requested() <= PersistentVolumeClaim(old).requested()
+        {
             return Ok(());
         }
         if context
@@ -105,7 +108,10 @@ fn align_sources(spec: &mut Value) {
 }
 
 fn capacity(claim: &Value, _now: Now) -> Value {
-    storage::volume_of(claim).map_or("", |_| or(text(&claim["status"]["capacity"], "storage"), "0")).into()
+    PersistentVolumeClaim(claim)
+        .volume_key()
+        .map_or("", |_| or(text(&claim["status"]["capacity"], "storage"), "0"))
+        .into()
 }
 
 fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Causes) {
@@ -117,7 +123,7 @@ fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Caus
     if is_bound {
         restore(&mut spec, before, "volumeAttributesClassName");
     }
-    if is_bound || requested(claim) == requested(old) {
+    if is_bound || PersistentVolumeClaim(claim).requested() == PersistentVolumeClaim(old).requested() {
         restore(&mut spec["resources"]["requests"], &before["resources"]["requests"], "storage");
     }
     let mut names = [&spec, before].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
@@ -130,8 +136,8 @@ fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Caus
         let path = FieldPath::new("metadata.annotations").key("volume.beta.kubernetes.io/storage-class");
         causes.invalid(&path, storage::class_name(claim), "field is immutable");
     }
-    if requested(claim) < requested(old)
-        && Some(requested(claim)) <= Quantity::of(&old["status"]["capacity"]["storage"])
+    if PersistentVolumeClaim(claim).requested() < PersistentVolumeClaim(old).requested()
+        && Some(PersistentVolumeClaim(claim).requested()) <= Quantity::of(&old["status"]["capacity"]["storage"])
     {
         causes.forbidden(
             &FieldPath::new("spec.resources.requests.storage"),

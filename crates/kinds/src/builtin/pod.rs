@@ -9,6 +9,7 @@ mod update;
 pub(crate) mod warnings;
 
 use coracle_api::json::{entries, items, object_mut, restore, set, text};
+use coracle_api::typed::Volume;
 use coracle_api::{Attributes, Cause, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
@@ -159,7 +160,8 @@ impl Strategy for PodStrategy {
             ("status.podIPs".into(), pod_ip(object).into()),
         ]);
         let (name, volumes) = (text(&object["metadata"], "name"), items(&object["spec"], "volumes"));
-        let claims: Vec<String> = volumes.iter().filter_map(|volume| storage::claim_name(name, volume)).collect();
+        let claims: Vec<String> =
+            volumes.iter().filter_map(|volume| storage::claim_name(name, Volume(volume))).collect();
         if !claims.is_empty() {
             attributes.insert(storage::attribute::CLAIMS.into(), claims.join(","));
         }

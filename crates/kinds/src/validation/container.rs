@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::json::{items, text};
+use coracle_api::typed::Container;
 use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
@@ -64,7 +65,7 @@ pub(crate) fn check_init_containers(
             causes.duplicate(&at.child("name"), name);
         }
         check_host_ports(std::slice::from_ref(container), path, causes);
-        if text(container, "restartPolicy") == "Always" {
+        if Container(container).is_sidecar() {
             check_lifecycle(&container["lifecycle"], pod.grace, &at.child("lifecycle"), causes);
             check_probes(container, pod, &at, causes);
         } else {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
+use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_store::View;
 use serde::Deserialize;
@@ -17,8 +18,6 @@ use crate::reserved::ReservedPorts;
 
 /// How long a client stays with a pod where its service does not say: three hours, Kubernetes' default.
 const AFFINITY_SECONDS: u64 = 10_800;
-/// The label of a slice that names its service.
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const SERVICE_NAME_INDEX: &str = "metadata.labels.kubernetes.io/service-name";
 
 /// The target of a connection.
@@ -478,7 +477,7 @@ fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
 /// The slices of a service: those that it owns, and where its endpoints are a user's to keep, those that say its name.
 fn slices<'a>(view: &'a View, key: &'a ObjectKey) -> Box<dyn Iterator<Item = &'a Arc<Object>> + 'a> {
     let of_service = |slice: &&Arc<Object>| {
-        slice.metadata().labels.get(SERVICE_NAME).map(String::as_str) == Some(&*key.name)
+        slice.metadata().labels.get(SERVICE_NAME_LABEL).map(String::as_str) == Some(&*key.name)
             && slice.metadata().deletion_timestamp.is_none()
     };
     let Some(object) = view.object(key) else { return Box::new(std::iter::empty()) };

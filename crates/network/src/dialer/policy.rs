@@ -318,7 +318,7 @@ fn open(view: &View, rule: &Rule, namespace: &str, target: Option<&Seen<'_>>, op
 /// Decodes a pod; `None` unless it has an address of its own.
 fn with_address<'a>(view: &View, object: &'a Arc<Object>) -> Option<Seen<'a>> {
     let pod = Seen { object, value: view.decode::<Value>(object)? };
-    let ended = matches!(pod.value["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+    let ended = coracle_api::typed::Pod(&pod.value).is_terminal();
     (!ended && pod.value["spec"]["hostNetwork"] != true && pod.address().is_some()).then_some(pod)
 }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{ENDPOINT_SLICES, NAMESPACES, SERVICES};
+use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_store::View;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -19,7 +20,6 @@ const ALIASES_MAX: usize = 8;
 const VERSION: &str = "1.1.0";
 /// The label of slices whose service has no address of its own.
 const HEADLESS: &str = "service.kubernetes.io/headless";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// An answer.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -229,7 +229,9 @@ fn reverse(view: &View, owner: &Name, kind: RecordType, address: IpAddr, is_ours
     } else if is_ours {
         for slice in view.list(&ENDPOINT_SLICES, None) {
             let labels = &slice.metadata().labels;
-            let Some(service) = labels.get(SERVICE_NAME).filter(|_| labels.contains_key(HEADLESS)) else { continue };
+            let Some(service) = labels.get(SERVICE_NAME_LABEL).filter(|_| labels.contains_key(HEADLESS)) else {
+                continue;
+            };
             let key = ObjectKey::new(SERVICES, &slice.key().namespace, service);
             let of_slice = dialer::published_in(view, slice).into_iter().filter(|e| e.address == address);
             for endpoint in of_slice {

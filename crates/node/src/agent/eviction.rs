@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_api::typed::Volume;
 use coracle_api::{Uid, pod};
 use coracle_base::Instant;
 use coracle_runtime::{RuntimeCommand, StorageUse, Usage};
@@ -157,11 +158,11 @@ fn evict(shortage: Shortage, pods: &mut Pods, used: &BTreeMap<Uid, u64>, context
     let resource = signal.resource();
     let candidates = pods.evictable().filter_map(|pod| {
         let used = used.get(&pod.uid).copied().unwrap_or(0);
-        let request = pod::requests(&pod.value()["spec"]).get(resource).map_or(0, |request| request.units());
+        let request = pod::requests(pod.spec().json()).get(resource).map_or(0, |request| request.units());
         (!pod.is_critical() && may_help(signal, pod, used)).then_some((pod, used, u64::try_from(request).unwrap_or(0)))
     });
     let first = candidates.min_by_key(|&(pod, used, request)| {
-        (used <= request, pod.spec().priority.unwrap_or(0), Reverse(i128::from(used) - i128::from(request)))
+        (used <= request, pod.spec().priority().unwrap_or(0), Reverse(i128::from(used) - i128::from(request)))
     });
     let Some((pod, used, request)) = first else { return Round::Pausing { since } };
     let is_counted = matches!(signal, Signal::Inodes | Signal::Pids);
@@ -186,9 +187,10 @@ fn may_help(signal: Signal, pod: &PodView, used: u64) -> bool {
         Signal::Memory | Signal::Pids => used > 0,
         Signal::Inodes => true,
         Signal::NodeDisk | Signal::ImageDisk => {
-            let mut volumes = pod.value()["spec"]["volumes"].as_array().into_iter().flatten();
-            let unmeasured = ["persistentVolumeClaim", "ephemeral", "hostPath"];
-            used >= DISK_BYTES_MIN || volumes.any(|volume| unmeasured.iter().any(|kind| volume[kind].is_object()))
+            let is_unmeasured = |one: Volume<'_>| {
+                one.persistent_volume_claim().exists() || one.ephemeral().exists() || one.host_path().exists()
+            };
+            used >= DISK_BYTES_MIN || pod.spec().volumes().any(is_unmeasured)
         }
     }
 }

@@ -162,8 +162,8 @@ impl Pods {
             self.seen.insert(known.uid.clone());
             return;
         }
-        let Some(pod) = PodView::new(Arc::clone(object), known) else { return };
-        if pod.spec().node_name.as_deref() != Some(context.shared.config.name.as_str()) {
+        let Some(pod) = PodView::new(Arc::clone(object)) else { return };
+        if pod.spec().node_name() != context.shared.config.name {
             return;
         }
         let (uid, pod) = (pod.uid.clone(), Arc::new(pod));
@@ -240,7 +240,7 @@ impl Pods {
         }
         for kept in std::mem::take(&mut self.kept) {
             let newest = self.arrived.remove(&kept.uid);
-            let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&kept.pod), None).map(Arc::new)) else {
+            let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&kept.pod)).map(Arc::new)) else {
                 continue;
             };
             self.touched.insert(pod.uid.clone());
@@ -443,7 +443,7 @@ impl Pods {
     fn try_resize(&mut self, uid: Uid, context: &mut Context<'_>) {
         self.touched.settle(&self.workers, &mut self.ledger);
         if self.workers.get_mut(&uid).is_some_and(|worker| !worker.allocate(&mut self.ledger, context)) {
-            let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec().priority);
+            let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec().priority());
             let place = self.deferred.partition_point(|other| priority(other) >= priority(&uid));
             self.deferred.insert(place, uid);
         }

@@ -11,6 +11,7 @@ use coracle_runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind};
 use super::{Container, Step};
 use crate::context::Context;
 use crate::pod_spec::PodView;
+use crate::pod_spec::non_empty;
 use crate::reasons;
 use crate::restart::go_duration;
 
@@ -44,7 +45,7 @@ impl Container {
 
     /// Asks for the image.
     pub(super) fn begin_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
-        let policy = PullPolicy::of(self.spec.image_pull_policy.as_deref(), self.image());
+        let policy = PullPolicy::of(non_empty(self.spec.fields().image_pull_policy()), self.image());
         let (logins, missing) = context.logins(pod, self.image());
         if !missing.is_empty() {
             let message = format!(

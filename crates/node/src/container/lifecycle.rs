@@ -1,14 +1,14 @@
 //! A running container: hooks, probes, and how it is stopped.
 
 use coracle_runtime::{ProbeAction, RuntimeCommand};
+use coracle_api::typed::{self, LifecycleHandler, seconds};
 
 use super::{
     Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId, ProbeKind, ProbeResult,
     READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
 };
-use crate::typed::{Container as ContainerSpecView, LifecycleHandler};
 
-use crate::pod_spec::{Role, seconds};
+use crate::pod_spec::Role;
 use crate::probe;
 
 /// The least time that a container has to exit after its `preStop` hook.
@@ -29,8 +29,8 @@ enum Hook {
 impl Container {
     /// Begins the `postStart` hook, or goes on without one.
     pub(super) fn begin_post_start(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
-        let handler = self.spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.clone());
-        match handler.map(|handler| self.hook(&handler)) {
+        let handler = self.spec.fields().lifecycle().post_start().present();
+        match handler.map(|handler| self.hook(handler)) {
             None => self.begin_probing(context.now.mono),
             Some(Ok(Hook::Sleep(time))) => {
                 self.post_start = Some(PostStart { id: None, until: Some(context.now.mono + time) });
@@ -44,13 +44,13 @@ impl Container {
         }
     }
 
-    fn hook(&self, handler: &LifecycleHandler) -> Result<Hook, String> {
-        if let Some(get) = &handler.http_get {
-            probe::http(get, &self.spec).map(Hook::Run)
-        } else if let Some(sleep) = &handler.sleep {
-            Ok(Hook::Sleep(seconds(sleep.seconds)))
-        } else if let Some(exec) = &handler.exec {
-            Ok(Hook::Run(ProbeAction::Exec { command: exec.command.clone().unwrap_or_default() }))
+    fn hook(&self, handler: LifecycleHandler<'_>) -> Result<Hook, String> {
+        if let Some(get) = handler.http_get().present() {
+            probe::http(get, self.spec.fields()).map(Hook::Run)
+        } else if let Some(sleep) = handler.sleep().present() {
+            Ok(Hook::Sleep(seconds(sleep.seconds())))
+        } else if let Some(exec) = handler.exec().present() {
+            Ok(Hook::Run(ProbeAction::Exec { command: exec.command().map(str::to_owned).collect() }))
         } else {
             Err("the hook has no handler that this node knows".into())
         }
@@ -259,8 +259,8 @@ impl Container {
     }
 
     fn begin_pre_stop(&mut self, pod: &PodView, address: IpAddr, grace: Duration, context: &mut Context<'_>) {
-        let handler = self.spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.clone());
-        let hook = handler.filter(|_| grace > Duration::ZERO).map(|handler| self.hook(&handler));
+        let handler = self.spec.fields().lifecycle().pre_stop().present();
+        let hook = handler.filter(|_| grace > Duration::ZERO).map(|handler| self.hook(handler));
         let step = match hook {
             Some(Ok(Hook::Sleep(time))) => StopStep::Hook { id: None, until: Some(context.now.mono + time) },
             Some(Ok(Hook::Run(action))) => {
@@ -287,7 +287,7 @@ impl Container {
         let now = context.now.mono;
         let Some(id) = self.id(pod) else { return };
         let Some(stop) = &mut self.stop else { return };
-        let had_hook = self.spec.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.pre_stop.is_some());
+        let had_hook = self.spec.fields().lifecycle().pre_stop().exists();
         if had_hook {
             stop.deadline = stop.deadline.max(now + LEAST_GRACE_AFTER_HOOK);
         }
@@ -318,7 +318,7 @@ impl Container {
             }
             StopStep::Asked { warn: Some(warn) } if warn <= now => {
                 self.stop = Some(Stop { step: StopStep::Asked { warn: None }, ..stop });
-                let signal = super::spec_value(pod, self.role, self.name())["lifecycle"]["stopSignal"].as_str();
+                let signal = self.spec.fields().lifecycle().stop_signal();
                 let message = format!(
                     "Container {} still runs {}s after {}; the node kills it when its grace period ends, in {:.0}s",
                     self.name(),
@@ -382,12 +382,12 @@ impl Container {
     /// Handles a new image in the spec: replaces a running container, and retries a failed one at once.
     pub(crate) fn change_image(
         &mut self,
-        spec: &ContainerSpecView,
+        spec: typed::Container<'_>,
         pod: &PodView,
         address: IpAddr,
         context: &mut Context<'_>,
     ) {
-        self.spec = Spec::new(spec.clone());
+        self.spec = Spec::new(spec);
         match self.step {
             Step::Starting | Step::Running => {
                 let message = format!("Container {} definition changed, will be restarted", self.name());

@@ -3,10 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::typed::{self, ResourceRequirements};
 use coracle_base::Instant;
 use coracle_runtime::{ContainerId, RuntimeCommand};
+use serde_json::Value;
 
-use super::{Container, ContainerSpecView, Context, EventType, PodView, Spec, Step, StopReason, reasons, spec_value};
+use super::{Container, Context, EventType, PodView, Step, StopReason, reasons};
 use crate::size::Size;
 
 /// The wait after the runtime refused a size. A program may give memory back meanwhile.
@@ -25,7 +27,8 @@ pub(super) struct Resizing {
 impl Container {
     /// The size that the node has allocated.
     pub(crate) fn allocated(&self, pod: &PodView) -> Size {
-        Size::of(spec_value(pod, self.role, self.name()), &pod.value()["spec"])
+        let own = pod.containers().find(|(_, container)| container.name() == self.name());
+        Size::of(own.map_or(ResourceRequirements(&Value::Null), |(_, own)| own.resources()), pod.spec().resources())
     }
 
     /// The size of the instance, while it differs from the allocated size.
@@ -48,10 +51,9 @@ impl Container {
     }
 
     /// The node allocated the size of `pod` in place of that of `before`.
-    pub(crate) fn allocate(&mut self, spec: &ContainerSpecView, before: &PodView, pod: &PodView) {
+    pub(crate) fn allocate(&mut self, spec: typed::Container<'_>, before: &PodView, pod: &PodView) {
         let old = self.allocated(before);
-        self.spec =
-            Spec::new(ContainerSpecView { resources: spec.resources.clone(), ..ContainerSpecView::clone(&self.spec) });
+        self.spec.resize(spec.resources());
         if old == self.allocated(pod) {
             return;
         }
@@ -73,12 +75,12 @@ impl Container {
         if self.is_stopping() || !self.resizing.as_deref().is_some_and(is_due) {
             return;
         }
-        let (wanted, own) = (self.allocated(pod), spec_value(pod, self.role, self.name()));
+        let wanted = self.allocated(pod);
         let (Some(id), Some(resizing)) = (self.id(pod), &mut self.resizing) else { return };
         resizing.retry = None;
-        let restarts = own["resizePolicy"].as_array().into_iter().flatten().any(|policy| {
-            let resource = policy["resourceName"].as_str().unwrap_or_default();
-            policy["restartPolicy"] == "RestartContainer" && resizing.applied.range(resource) != wanted.range(resource)
+        let restarts = self.spec.fields().resize_policy().any(|policy| {
+            let resource = policy.resource_name();
+            policy.restart_policy() == "RestartContainer" && resizing.applied.range(resource) != wanted.range(resource)
         });
         if resizing.applied == wanted {
             self.resizing = None;

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_api::typed::{ContainerState, ContainerStateRunning, ContainerStatus, PodStatus};
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_runtime::{ExistingContainer, RuntimeKind};
-use serde_json::Value;
 
 use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
 use crate::context::Context;
+use crate::pod_spec::non_empty;
 use crate::restart::{CrashLoop, RestartPolicy};
 use crate::size::Size;
 use crate::{NodeConfig, Termination};
@@ -63,10 +64,10 @@ impl Container {
                 self.running_since = existing.started_at.or(kept.running_since);
                 let ran = self.running_since.map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
                 self.resume_probing(now.mono, ran, kept.started, kept.ready);
-                let status = &pod.value()["status"];
+                let status = pod.status();
                 // The last agent may have ended between the allocation of a size and the runtime's answer.
-                let reported = status_of(status, self.name()).filter(|own| own["restartCount"] == instance);
-                let reported = reported.map(|own| Size::of(own, status));
+                let reported = status_of(status, self.name()).filter(|own| own.restart_count() == i64::from(instance));
+                let reported = reported.map(|own| Size::of(own.resources(), status.resources()));
                 if let Some(applied) = reported.filter(|size| *size != self.allocated(pod)) {
                     self.resize_from(applied);
                 }
@@ -122,25 +123,25 @@ impl Container {
 }
 
 /// A container as its pod's status in the API has it; `None` when that says nothing of it.
-pub(crate) fn from_status(status: &Value, name: &str, config: &NodeConfig) -> Option<ContainerCheckpoint> {
+pub(crate) fn from_status(status: PodStatus<'_>, name: &str, config: &NodeConfig) -> Option<ContainerCheckpoint> {
     let status = status_of(status, name)?;
-    let restarts = u32::try_from(status["restartCount"].as_u64()?).ok()?;
-    let time = |value: &Value| value.as_str().and_then(|text| Timestamp::parse(text).ok());
-    let end = |state: &Value, instance: u32| {
-        let ended = state.get("terminated")?;
+    let restarts = u32::try_from(status.restart_count()).ok()?;
+
+    let end = |state: ContainerState<'_>, instance: u32| {
+        let ended = state.terminated().present()?;
         Some(Termination {
             instance,
-            runtime_id: runtime_id(&ended["containerID"]),
-            exit_code: ended["exitCode"].as_i64().unwrap_or_default() as i32,
-            signal: ended["signal"].as_i64().filter(|signal| *signal != 0).map(|signal| signal as i32),
-            reason: ended["reason"].as_str().unwrap_or_default().into(),
-            message: ended["message"].as_str().map(str::to_owned),
-            started_at: time(&ended["startedAt"]),
-            finished_at: time(&ended["finishedAt"])?,
+            runtime_id: runtime_id(ended.container_id()),
+            exit_code: ended.exit_code() as i32,
+            signal: Some(ended.signal()).filter(|signal| *signal != 0).map(|signal| signal as i32),
+            reason: ended.reason().into(),
+            message: non_empty(ended.message()).map(str::to_owned),
+            started_at: ended.started_at(),
+            finished_at: ended.finished_at()?,
         })
     };
-    let running = status["state"].get("running");
-    let (state, last) = (end(&status["state"], restarts), end(&status["lastState"], restarts.saturating_sub(1)));
+    let running = status.state().running().present();
+    let (state, last) = (end(status.state(), restarts), end(status.last_state(), restarts.saturating_sub(1)));
     if running.is_none() && state.is_none() && last.is_none() {
         return None;
     }
@@ -154,32 +155,31 @@ pub(crate) fn from_status(status: &Value, name: &str, config: &NodeConfig) -> Op
         name: name.into(),
         instance: Some(restarts),
         runtime: runtime_of_container(status, config),
-        runtime_id: runtime_id(&status["containerID"]),
-        running_since: running.and_then(|running| time(&running["startedAt"])),
+        runtime_id: runtime_id(status.container_id()),
+        running_since: running.and_then(ContainerStateRunning::started_at),
         terminated,
         last_termination,
-        image_id: status["imageID"].as_str().unwrap_or_default().into(),
+        image_id: status.image_id().into(),
         backoff: None,
-        started: status["started"] == true,
-        ready: status["ready"] == true,
+        started: status.started() == Some(true),
+        ready: status.ready(),
     })
 }
 
-fn status_of<'a>(status: &'a Value, name: &str) -> Option<&'a Value> {
-    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
-    lists.into_iter().flat_map(|list| status[list].as_array().into_iter().flatten()).find(|own| own["name"] == *name)
+fn status_of<'a>(status: PodStatus<'a>, name: &str) -> Option<ContainerStatus<'a>> {
+    status.init_and_main_statuses().chain(status.ephemeral_container_statuses()).find(|own| own.name() == name)
 }
 
 /// What ran a container, by its status.
-pub(crate) fn runtime_of_container(status: &Value, config: &NodeConfig) -> Option<RuntimeKind> {
-    let ids = [&status["containerID"], &status["state"]["terminated"]["containerID"]];
-    let (scheme, _) = ids.into_iter().find_map(|id| id.as_str()?.split_once("://"))?;
+pub(crate) fn runtime_of_container(status: ContainerStatus<'_>, config: &NodeConfig) -> Option<RuntimeKind> {
+    let ids = [status.container_id(), status.state().terminated().container_id()];
+    let (scheme, _) = ids.into_iter().find_map(|id| id.split_once("://"))?;
     config.runtimes.iter().find(|(_, info)| info.scheme == scheme).map(|(runtime, _)| *runtime)
 }
 
 /// The runtime's own id in a `containerID`; one that only says which instance it is has several parts.
-fn runtime_id(text: &Value) -> Option<String> {
-    let (_, id) = text.as_str()?.split_once("://")?;
+fn runtime_id(text: &str) -> Option<String> {
+    let (_, id) = text.split_once("://")?;
     (!id.contains('/')).then(|| id.to_owned())
 }
 

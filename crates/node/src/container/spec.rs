@@ -1,37 +1,40 @@
 //! A container's spec, kept as text while its pod rests.
 
-use std::ops::Deref;
 use std::sync::OnceLock;
 
-use crate::typed::Container;
+use coracle_api::typed::{Container, ResourceRequirements};
+use serde_json::Value;
 
-/// A container's spec. The typed form is several times larger than the text.
+/// A container's spec. The decoded form is several times larger than the text.
 #[derive(Debug)]
 pub(crate) struct Spec {
     /// The name, which is readable without decoding.
     pub(crate) name: String,
     text: Box<[u8]>,
-    typed: OnceLock<Box<Container>>,
+    value: OnceLock<Box<Value>>,
 }
 
 impl Spec {
-    pub(crate) fn new(typed: Container) -> Self {
-        Self { name: typed.name.clone(), text: Box::default(), typed: OnceLock::from(Box::new(typed)) }
+    pub(crate) fn new(container: Container<'_>) -> Self {
+        let value = OnceLock::from(Box::new(container.json().clone()));
+        Self { name: container.name().into(), text: Box::default(), value }
     }
 
-    /// Drops the typed form until its next use.
+    pub(crate) fn fields(&self) -> Container<'_> {
+        Container(self.value.get_or_init(|| serde_json::from_slice(&self.text).expect("`rest` wrote the text")))
+    }
+
+    /// Replaces the resources alone, because a new image needs a restart.
+    pub(crate) fn resize(&mut self, resources: ResourceRequirements<'_>) {
+        let mut value = self.fields().json().clone();
+        value["resources"] = resources.json().clone();
+        *self = Self::new(Container(&value));
+    }
+
+    /// Drops the decoded form until its next use.
     pub(crate) fn rest(&mut self) {
-        if let Some(typed) = self.typed.take().filter(|_| self.text.is_empty()) {
-            self.text = serde_json::to_vec(&typed).expect("a container is JSON").into();
+        if let Some(value) = self.value.take().filter(|_| self.text.is_empty()) {
+            self.text = serde_json::to_vec(&value).expect("a container is JSON").into();
         }
-    }
-}
-
-impl Deref for Spec {
-    type Target = Container;
-
-    fn deref(&self) -> &Container {
-        let decode = || serde_json::from_slice::<Box<Container>>(&self.text).expect("the same type wrote the text");
-        self.typed.get_or_init(decode)
     }
 }

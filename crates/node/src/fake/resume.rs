@@ -18,18 +18,18 @@ impl FakeRuntime {
     /// Call it before the agent's first step, which lists the existing containers.
     pub fn resume(&mut self, pod: &Arc<Object>, config: &NodeConfig, now: Now) -> Vec<(Duration, RuntimeEvent)> {
         let mut events = Vec::new();
-        let Some(pod) = PodView::new(Arc::clone(pod), None).filter(|pod| !pod.is_terminal()) else { return events };
+        let Some(pod) = PodView::new(Arc::clone(pod)).filter(|pod| !pod.is_terminal()) else { return events };
         let annotations = pod.told_metadata(&config.name).annotations;
         let load = pretence::load(&annotations).ok().flatten().map(|load| (load, now));
         self.has_had_load |= load.is_some();
         for (role, spec) in pod.containers() {
-            let Some(known) = from_status(&pod.value()["status"], &spec.name, config) else { continue };
+            let Some(known) = from_status(pod.status(), spec.name(), config) else { continue };
             let (Some(instance), Some(since)) = (known.instance, known.running_since) else { continue };
             let id = ContainerId { pod: pod.uid.clone(), container: known.name, instance };
             let ran = now.wall.saturating_since(since);
             let pretends = pretence::script(role.course(pod.restart_policy()), &annotations);
             let container = Container {
-                image: spec.image.clone().unwrap_or_default(),
+                image: spec.image().into(),
                 env: Vec::new(),
                 pretends: Box::new(pretends.unwrap_or_else(|_| Script::runs())),
                 load,
@@ -40,9 +40,10 @@ impl FakeRuntime {
             };
             let script = self.script_of(&container);
             // The resolved environment is lost, so only a literal variable heals.
-            let healed = script.healed_by.as_ref().is_some_and(|(name, value)| {
-                spec.env.iter().flatten().any(|own| own.name == *name && own.value.as_ref() == Some(value))
-            });
+            let healed = script
+                .healed_by
+                .as_ref()
+                .is_some_and(|(name, value)| spec.env().any(|own| own.name() == name && own.value() == value));
             let exit = script.exit.filter(|_| !healed);
             if !known.ready && exit.as_ref().is_none_or(|(after, _)| script.ready_after < *after) {
                 events.push((script.ready_after.saturating_sub(ran), RuntimeEvent::Listening { id: id.clone() }));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_api::typed::{List, Pod, PodStatus};
 use coracle_api::{Fields, Method, Request, Response, Revision, UserInfo};
 use coracle_base::{Backoff, Instant};
 use serde_json::{Value, json};
@@ -27,19 +28,18 @@ const BEFORE_VERSION: &[u8] = br#"{"kind":"Pod","apiVersion":"v1","metadata":{"r
 fn revision_of(pod: &[u8]) -> Option<Revision> {
     match pod.strip_prefix(BEFORE_VERSION) {
         Some(rest) => Revision::parse(std::str::from_utf8(rest.split(|byte| *byte == b'"').next()?).ok()?),
-        None => Revision::parse(VERSION.read(pod).ok()?["metadata"]["resourceVersion"].as_str()?),
+        None => Revision::parse(Pod(&VERSION.read(pod).ok()?).metadata().resource_version()),
     }
 }
 
 /// Whether a patch of `status` would leave `stored` as it is. Conditions merge by type, and the patch may delete those of a resize.
-fn is_stored(status: &Value, stored: &Value) -> bool {
+fn is_stored(status: &Value, stored: PodStatus<'_>) -> bool {
     let covers = |own: &Value, theirs: &Value| {
         own.as_object().into_iter().flatten().all(|(name, value)| name == "conditions" || theirs[name] == *value)
     };
-    let conditions = stored["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    covers(status, stored)
-        && status["conditions"].as_array().into_iter().flatten().all(|own| conditions.iter().any(|c| covers(own, c)))
-        && RESIZE_CONDITIONS.into_iter().all(|kind| conditions.iter().all(|c| c["type"] != kind))
+    covers(status, stored.json())
+        && PodStatus(status).conditions().all(|own| stored.conditions().any(|theirs| covers(own.json(), theirs.json())))
+        && RESIZE_CONDITIONS.into_iter().all(|kind| !stored.conditions().of_type(kind).exists())
 }
 
 /// The state of a pod's status reports.
@@ -87,7 +87,7 @@ impl Summary {
 
 impl Report {
     /// A report before its first patch. `status` is the API server's current one.
-    pub(super) fn new(status: &Value) -> Self {
+    pub(super) fn new(status: PodStatus<'_>) -> Self {
         Self {
             conditions: Condition::known(status),
             acknowledged: None,
@@ -96,7 +96,7 @@ impl Report {
             outdated: false,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             due: None,
-            inherited: status["startTime"].is_string(),
+            inherited: status.start_time().is_some(),
             frozen: false,
             deleted: false,
         }
@@ -107,10 +107,9 @@ impl Report {
     }
 
     /// Restores the node's conditions if another writer changed them. A controller marks a pod as not Ready after its node's silence.
-    pub(super) fn compare(&mut self, revision: Revision, status: &Value) {
+    pub(super) fn compare(&mut self, revision: Revision, status: PodStatus<'_>) {
         let Some(own) = self.acknowledged.as_ref().filter(|_| revision > self.revision) else { return };
-        let theirs = status["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let is_there = |kind: &str, holds: &str| theirs.iter().any(|c| c["type"] == kind && c["status"] == holds);
+        let is_there = |kind: &str, holds: &str| status.conditions().of_type(kind).status() == holds;
         if !own.conditions.iter().all(|&(kind, holds)| is_there(kind, holds)) {
             self.acknowledged = None;
         }
@@ -150,7 +149,7 @@ impl PodWorker {
             let summary = Summary::of(&status, &conditions);
             conditions.shrink_to_fit();
             self.report.conditions = conditions;
-            self.report.inherited = self.report.inherited && is_stored(&status, &self.pod.value()["status"]);
+            self.report.inherited = self.report.inherited && is_stored(&status, self.pod.status());
             if !self.report.inherited && self.report.acknowledged.as_ref() != Some(&summary) {
                 return self.send_status(status, summary, context);
             }
@@ -192,7 +191,7 @@ impl PodWorker {
             && let Some(Value::Array(conditions)) = patch["status"].get_mut("conditions")
         {
             for kind in RESIZE_CONDITIONS {
-                if conditions.iter().all(|condition| condition["type"] != kind) {
+                if !List::of(conditions).of_type(kind).exists() {
                     conditions.push(json!({"type": kind, "$patch": "delete"}));
                 }
             }
@@ -237,7 +236,7 @@ impl PodWorker {
                 self.report.acknowledged = Some(summary);
                 // The watch may have told of a later write already.
                 if self.pod.revision > self.report.revision {
-                    self.report.compare(self.pod.revision, &self.pod.value()["status"]);
+                    self.report.compare(self.pod.revision, self.pod.status());
                 }
             }
             Sent::Delete => self.report.deleted = true,

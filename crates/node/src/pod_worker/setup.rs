@@ -4,16 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::typed::{ContainerPort, PodStatus};
 use coracle_base::{Backoff, Instant};
 use coracle_runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
-use serde_json::Value;
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
 use crate::budget::Budget;
 use crate::container::runtime_of_container;
 use crate::downward::Downward;
 use crate::pod_spec::PodView;
-use crate::typed::ContainerPort;
 use crate::volume::contents;
 use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo, resolver};
 
@@ -112,8 +111,8 @@ impl PodWorker {
             self.take_address(address, context);
         }
         let Some(address) = self.address else { return };
-        let security = &self.pod.value()["spec"]["securityContext"];
-        let sysctl = |item: &Value| Some((item["name"].as_str()?.to_owned(), item["value"].as_str()?.to_owned()));
+        let security = self.pod.spec().security_context();
+
         self.sandbox = Sandbox::Creating;
         let sandbox = SandboxSpec {
             pod: self.pod.uid.clone(),
@@ -128,8 +127,8 @@ impl PodWorker {
             resolver: resolver::of(&self.pod, &context.shared.config),
             hosts: resolver::host_aliases(&self.pod),
             host_ports: host_ports(&self.pod),
-            sysctls: security["sysctls"].as_array().into_iter().flatten().filter_map(sysctl).collect(),
-            fs_group: security["fsGroup"].as_u64().and_then(|group| u32::try_from(group).ok()),
+            sysctls: security.sysctls().map(|sysctl| (sysctl.name().into(), sysctl.value().into())).collect(),
+            fs_group: security.fs_group().and_then(|group| u32::try_from(group).ok()),
         };
         context.command(RuntimeCommand::CreateSandbox(sandbox));
     }
@@ -236,13 +235,13 @@ impl PodWorker {
         let pod = Arc::clone(&self.pod);
         let now = context.now.mono;
         let budget = Budget::of_volumes();
-        for volume in pod.spec().volumes.iter().flatten() {
+        for volume in pod.spec().volumes() {
             let downward = Downward { pod: &pod, config: &context.shared.config, address: self.address };
             let tokens = context.shared.config.service_account_tokens.then_some(&self.tokens);
             let runtime = self.runtime.and_then(|runtime| context.shared.config.runtimes.get(&runtime));
             let host_paths = runtime.is_some_and(|info| info.features.contains(&RuntimeFeature::HostPaths));
             let wanted = contents(volume, &context.shared.objects, tokens, host_paths, downward, &budget);
-            let known = self.volumes.get(&volume.name);
+            let known = self.volumes.get(volume.name());
             let again = known.and_then(|known| known.retry).is_some_and(|retry| retry <= now);
             if known.is_some_and(|known| known.wanted == wanted) && !again {
                 continue;
@@ -252,13 +251,13 @@ impl PodWorker {
             match &wanted {
                 Ok(source) => context.command(RuntimeCommand::WriteVolume {
                     pod: pod.uid.clone(),
-                    volume: volume.name.clone(),
+                    volume: volume.name().into(),
                     source: source.clone(),
                 }),
                 Err(why) if why == crate::volume::claim::FOLDER_PENDING => {}
-                Err(why) => self.mount_failed(&volume.name, why, context),
+                Err(why) => self.mount_failed(volume.name(), why, context),
             }
-            self.volumes.insert(volume.name.clone(), Box::new(VolumeState { wanted, written, retry: None, backoff }));
+            self.volumes.insert(volume.name().into(), Box::new(VolumeState { wanted, written, retry: None, backoff }));
         }
     }
 
@@ -274,7 +273,7 @@ impl PodWorker {
         if is_image {
             let failure = result.as_ref().err().map(|why| (reasons::ERR_IMAGE_PULL, format!("volume {name:?}: {why}")));
             for container in self.containers.iter_mut().filter(|container| container.instance.is_none()) {
-                if container.spec.volume_mounts.iter().flatten().any(|mount| mount.name == name) {
+                if container.spec.fields().volume_mounts().any(|mount| mount.name() == name) {
                     container.waiting.clone_from(&failure);
                 }
             }
@@ -316,35 +315,29 @@ impl PodWorker {
 }
 
 /// The runtime of a pod's sandbox, by the container ids in its status. The pod may mix both runtimes.
-pub(super) fn runtime_of(status: &Value, config: &NodeConfig) -> Option<RuntimeKind> {
-    let lists = ["initContainerStatuses", "containerStatuses"];
-    let found = lists.into_iter().flat_map(|list| status[list].as_array().into_iter().flatten());
-    found.filter_map(|found| runtime_of_container(found, config)).max()
+pub(super) fn runtime_of(status: PodStatus<'_>, config: &NodeConfig) -> Option<RuntimeKind> {
+    status.init_and_main_statuses().filter_map(|found| runtime_of_container(found, config)).max()
 }
 
 fn namespaces(pod: &PodView) -> Namespaces {
-    let asks = |field: &str| pod.value()["spec"][field] == true;
+    let spec = pod.spec();
     Namespaces {
-        host_network: asks("hostNetwork"),
-        host_pid: asks("hostPID"),
-        host_ipc: asks("hostIPC"),
-        shared_processes: asks("shareProcessNamespace"),
+        host_network: spec.host_network(),
+        host_pid: spec.host_pid(),
+        host_ipc: spec.host_ipc(),
+        shared_processes: spec.share_process_namespace() == Some(true),
     }
 }
 
 /// The ports of the node that the pod's containers ask for.
 pub(crate) fn host_ports(pod: &PodView) -> Vec<HostPort> {
-    let ports = pod.containers().flat_map(|(_, container)| container.ports.iter().flatten());
-    let host_port = |port: &ContainerPort| {
+    let ports = pod.containers().flat_map(|(_, container)| container.ports());
+    let host_port = |port: ContainerPort<'_>| {
         Some(HostPort {
-            address: port
-                .host_ip
-                .as_deref()
-                .and_then(|address| address.parse().ok())
-                .filter(|a: &IpAddr| !a.is_unspecified()),
-            host_port: u16::try_from(port.host_port?).ok().filter(|port| *port > 0)?,
-            port: u16::try_from(port.container_port).ok()?,
-            udp: port.protocol.as_deref() == Some("UDP"),
+            address: port.host_ip().parse().ok().filter(|a: &IpAddr| !a.is_unspecified()),
+            host_port: u16::try_from(port.host_port()).ok().filter(|port| *port > 0)?,
+            port: u16::try_from(port.container_port()).ok()?,
+            udp: port.protocol() == "UDP",
         })
     };
     ports.filter_map(host_port).collect()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_api::typed::ServiceAccountTokenProjection;
 use coracle_api::{Method, Request, Response, UserInfo};
 use coracle_base::{Instant, Now, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,6 @@ use serde_json::json;
 use crate::RequestId;
 use crate::context::{Context, Purpose};
 use crate::pod_spec::PodView;
-use crate::typed::ServiceAccountTokenProjection;
 
 /// The default lifetime of a token, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;
@@ -54,8 +54,8 @@ struct Token {
 }
 
 /// The key of the token that a projection requests.
-pub(crate) fn key_of(source: &ServiceAccountTokenProjection) -> TokenKey {
-    (source.audience.clone().unwrap_or_default(), source.expiration_seconds.unwrap_or(SECONDS_DEFAULT))
+pub(crate) fn key_of(source: ServiceAccountTokenProjection<'_>) -> TokenKey {
+    (source.audience().into(), source.expiration_seconds().unwrap_or(SECONDS_DEFAULT))
 }
 
 impl Tokens {
@@ -138,9 +138,8 @@ fn refresh(seconds: i64) -> Duration {
 
 /// The tokens that the pod's volumes ask for.
 fn keys(pod: &PodView) -> impl Iterator<Item = TokenKey> {
-    let projected = pod.spec().volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref());
-    let sources = projected.flat_map(|projected| projected.sources.iter().flatten());
-    sources.filter_map(|source| source.service_account_token.as_ref()).map(key_of)
+    let sources = pod.spec().volumes().flat_map(|volume| volume.projected().sources());
+    sources.filter_map(|source| source.service_account_token().present()).map(key_of)
 }
 
 fn request(pod: &PodView, (audience, seconds): &TokenKey, user: UserInfo) -> Request {

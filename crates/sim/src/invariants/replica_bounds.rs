@@ -71,6 +71,6 @@ impl ReplicaBounds {
 
 /// Whether it is a pod that runs or will.
 pub(super) fn is_active(pod: &Object) -> bool {
-    let ended = matches!(pod.attribute("status.phase"), "Succeeded" | "Failed");
+    let ended = coracle_api::pod::is_terminal(pod.attribute("status.phase"));
     pod.key().resource == PODS && pod.metadata().deletion_timestamp.is_none() && !ended
 }

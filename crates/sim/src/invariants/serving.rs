@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_api::typed::Pod;
 use coracle_api::{Object, Uid};
 use coracle_base::Timestamp;
 use coracle_runtime::RuntimeEvent;
@@ -64,12 +65,10 @@ impl Serving {
     /// Since when every container of a pod is ready that counts, if it is.
     pub(super) fn ready_since(&self, now: Timestamp, pod: &Object) -> Option<Timestamp> {
         let uid = pod.metadata().uid.as_ref()?;
-        let spec = &pod.value(None)["spec"];
-        let list = |name: &str| spec[name].as_array().into_iter().flatten();
-        let sidecars = list("initContainers").filter(|container| container["restartPolicy"] == "Always");
+        let pod = pod.value(None);
         let mut since = Timestamp::EPOCH;
-        for container in list("containers").chain(sidecars) {
-            since = since.max(self.container_ready_since(uid, container)?);
+        for container in Pod(&pod).spec().main_and_sidecar_containers() {
+            since = since.max(self.container_ready_since(uid, container.json())?);
         }
         (since <= now).then_some(since)
     }

@@ -5,7 +5,7 @@
 use coracle_api::json::{entries, items, text};
 use coracle_api::quota::pod_total;
 use coracle_api::resources::LIMIT_RANGES;
-use coracle_api::storage::requested;
+use coracle_api::typed::PersistentVolumeClaim;
 use coracle_api::{Cause, Quantity, Status};
 use serde_json::{Value, json};
 
@@ -18,8 +18,8 @@ const SHOWN_MAX: usize = 32;
 /// Refuses with 403 a new or resized pod or claim that lies outside a range of its namespace.
 pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
     let is_pod = context.is_core("pods") && (old.is_none() || context.path.subresource == "resize");
-    let is_claim =
-        context.is_core("persistentvolumeclaims") && old.is_none_or(|old| requested(old) != requested(object));
+    let is_claim = context.is_core("persistentvolumeclaims")
+        && old.is_none_or(|old| PersistentVolumeClaim(old).requested() != PersistentVolumeClaim(object).requested());
     if !is_pod && !is_claim {
         return Ok(());
     }

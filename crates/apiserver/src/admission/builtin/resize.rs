@@ -3,6 +3,7 @@
 use coracle_api::json::{items, text};
 use coracle_api::pod::{self, RESIZABLE, quantity};
 use coracle_api::resources::{NODES, PODS};
+use coracle_api::typed::Container;
 use coracle_api::{Cause, ObjectKey, Quantity, Status};
 use coracle_kinds::validation::field::same;
 use serde_json::Value;
@@ -47,7 +48,7 @@ pub(super) fn admit(context: &mut Context<'_>, new: &Value, old: Option<&Value>)
 fn needed_features(new: &Value, old: &Value) -> impl Iterator<Item = &'static str> {
     let differs = |new: &Value, old: &Value| !same(&new["resources"], &old["resources"]);
     let mut init = items(new, "initContainers").iter().zip(items(old, "initContainers"));
-    let resizes_init = init.any(|(new, old)| new["restartPolicy"] != "Always" && differs(new, old));
+    let resizes_init = init.any(|(new, old)| !Container(new).is_sidecar() && differs(new, old));
     [differs(new, old).then_some(pod::FEATURE_RESIZE_POD), resizes_init.then_some(pod::FEATURE_RESIZE_INIT)]
         .into_iter()
         .flatten()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api::json::{items, text};
 use coracle_api::resources::POD_DISRUPTION_BUDGETS;
+use coracle_api::typed::Pod;
 use coracle_api::{LabelSelector, Object, Status};
 use coracle_kinds::builtin::rules_of;
 use coracle_store::{Precondition, Transaction, View};
@@ -39,9 +40,7 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
         ["observedGeneration", "disruptionsAllowed", "currentHealthy", "desiredHealthy"]
             .map(|name| budget["status"][name].as_i64().unwrap_or(0));
     let preconditions = vec![Precondition::At(key.clone(), stored.revision())];
-    let is_ready = items(&pod.value(None)["status"], "conditions")
-        .iter()
-        .any(|one| one["type"] == "Ready" && one["status"] == "True");
+    let is_ready = Pod(&pod.value(None)).is_ready();
     if !is_ready
         && (budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow" || (healthy >= desired && desired > 0))
     {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_api::typed::Pod;
 use coracle_base::{Now, Timestamp};
 use serde_json::Value;
 
@@ -56,7 +57,7 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
 /// A pod that no node has, or that has ended, needs no grace.
 fn pod_period(pod: &Value, options: &DeleteOptions) -> i64 {
     let scheduled = pod["spec"]["nodeName"].as_str().is_some_and(|node| !node.is_empty());
-    let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+    let ended = Pod(pod).is_terminal();
     if !scheduled || ended {
         return 0;
     }

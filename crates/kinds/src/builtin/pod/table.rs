@@ -4,6 +4,7 @@
 
 use coracle_api::Fields;
 use coracle_api::json::{items, text};
+use coracle_api::typed::{Container, Pod};
 use coracle_base::{Now, Timestamp, human_duration};
 use serde_json::{Value, json};
 
@@ -147,7 +148,8 @@ struct Summary {
 impl Summary {
     fn of(pod: &Value) -> Self {
         let (spec, status) = (&pod["spec"], &pod["status"]);
-        let sidecars = items(spec, "initContainers").iter().filter(|container| is_sidecar(container)).count();
+        let sidecars =
+            items(spec, "initContainers").iter().filter(|container| Container(container).is_sidecar()).count();
         let mut summary = Self {
             ready: 0,
             total: items(spec, "containers").len() + sidecars,
@@ -166,7 +168,7 @@ impl Summary {
         if !pod["metadata"]["deletionTimestamp"].is_null() {
             if text(status, "reason") == "NodeLost" {
                 summary.reason = "Unknown".into();
-            } else if !matches!(text(status, "phase"), "Succeeded" | "Failed") {
+            } else if !Pod(pod).is_terminal() {
                 summary.reason = "Terminating".into();
             }
         }
@@ -180,7 +182,7 @@ impl Summary {
         for (index, container) in items(&pod["status"], "initContainerStatuses").iter().enumerate() {
             self.restarts.add(container);
             let spec = specs.iter().find(|spec| text(spec, "name") == text(container, "name"));
-            let sidecar = spec.is_some_and(is_sidecar);
+            let sidecar = spec.map(Container).is_some_and(Container::is_sidecar);
             if sidecar {
                 sidecar_restarts.add(container);
             }
@@ -224,7 +226,7 @@ impl Summary {
             }
         }
         if self.reason == "Completed" {
-            if running && condition(pod, "Ready") == "True" {
+            if running && Pod(pod).is_ready() {
                 self.reason = "Running".into();
             } else if let Some(failure) = failure {
                 self.reason = failure;
@@ -242,10 +244,6 @@ impl Summary {
             Restarts { count, .. } => count.to_string(),
         }
     }
-}
-
-fn is_sidecar(container: &Value) -> bool {
-    text(container, "restartPolicy") == "Always"
 }
 
 /// Why a container ended: its reason, else the signal or exit code.

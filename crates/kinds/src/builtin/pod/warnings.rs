@@ -4,6 +4,7 @@
 
 use coracle_api::Quantity;
 use coracle_api::json::{entries, items, text};
+use coracle_api::typed::Container;
 use serde_json::Value;
 
 use crate::validation::name::dns_label;
@@ -111,7 +112,7 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
         for (index, container) in items(spec, list).iter().enumerate() {
             let path = format!("{at}spec.{list}[{index}]");
             // Init containers have ended by then, so their ports do not collide.
-            if list == "containers" || container["restartPolicy"] == "Always" {
+            if list == "containers" || Container(container).is_sidecar() {
                 ports.look(container, &path, &mut warnings);
             }
             of_container(container, &path, &mut warnings);

@@ -618,9 +618,9 @@ impl Harness {
 
     // Observations for tests.
 
-    /// Whether the agent holds a typed spec of a pod or a container.
+    /// Whether the agent holds a decoded spec of a pod or a container.
     pub(super) fn holds_decoded_spec(&self) -> bool {
-        format!("{:?}", self.agent).contains("image_pull_policy")
+        format!("{:?}", self.agent).contains(r#""image": String"#)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {

@@ -1,0 +1,160 @@
+//! The questions that several crates ask of pods, nodes and other objects. Each has its one answer here.
+
+use serde_json::Value;
+
+use super::{
+    Condition, Container, ContainerStatus, Endpoint, FromJson, Job, List, Node, ObjectMeta, Pod, PodSpec, PodStatus,
+    Service, ServicePort,
+};
+use crate::pod;
+
+/// The type of the condition that says whether a pod or a node can serve.
+pub const READY: &str = "Ready";
+
+/// The label of an EndpointSlice that names its Service.
+pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+
+/// The accessors that an object of any kind has.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct AnyObject<'a>(pub &'a Value);
+
+impl<'a> AnyObject<'a> {
+    /// The field `kind`, which stored bodies and the items of lists lack.
+    pub fn kind(self) -> &'a str {
+        FromJson::from_json(&self.0["kind"])
+    }
+
+    /// The field `metadata`.
+    pub fn metadata(self) -> ObjectMeta<'a> {
+        ObjectMeta(&self.0["metadata"])
+    }
+
+    /// The field `status.conditions`.
+    pub fn conditions(self) -> List<'a, Condition<'a>> {
+        FromJson::from_json(&self.0["status"]["conditions"])
+    }
+}
+
+impl<'a> List<'a, Condition<'a>> {
+    /// The condition of a type. Without one, all fields of the result are absent.
+    pub fn of_type(mut self, r#type: &str) -> Condition<'a> {
+        self.find(|condition| condition.r#type() == r#type).unwrap_or(Condition(&Value::Null))
+    }
+}
+
+impl Condition<'_> {
+    /// Whether its status is `True`.
+    pub fn is_true(self) -> bool {
+        self.status() == "True"
+    }
+}
+
+impl<'a> Node<'a> {
+    /// The condition `Ready`.
+    pub fn ready(self) -> Condition<'a> {
+        self.status().conditions().of_type(READY)
+    }
+
+    /// Whether the condition `Ready` is true.
+    pub fn is_ready(self) -> bool {
+        self.ready().is_true()
+    }
+
+    /// The node's addresses of a type, such as `InternalIP`.
+    pub fn addresses(self, r#type: &str) -> impl Iterator<Item = &'a str> {
+        self.status().addresses().filter(move |address| address.r#type() == r#type).map(super::NodeAddress::address)
+    }
+}
+
+impl Pod<'_> {
+    /// Whether the condition `Ready` is true.
+    pub fn is_ready(self) -> bool {
+        self.status().ready().is_true()
+    }
+
+    /// Whether the pod has ended for good.
+    pub fn is_terminal(self) -> bool {
+        pod::is_terminal(self.status().phase())
+    }
+}
+
+impl<'a> PodSpec<'a> {
+    /// The init containers, then the main containers.
+    pub fn init_and_main_containers(self) -> impl Iterator<Item = Container<'a>> {
+        self.init_containers().chain(self.containers())
+    }
+
+    /// The names of the ConfigMaps that volumes and variables read. A name may repeat.
+    pub fn config_map_names(self) -> impl Iterator<Item = &'a str> {
+        self.sources().map(|(config_map, _)| config_map).filter(|name| !name.is_empty())
+    }
+
+    /// The names of the Secrets that volumes and variables read. A name may repeat.
+    pub fn secret_names(self) -> impl Iterator<Item = &'a str> {
+        self.sources().map(|(_, secret)| secret).filter(|name| !name.is_empty())
+    }
+
+    /// The ConfigMap's and the Secret's name in each field that can have one.
+    fn sources(self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let containers = move || self.init_and_main_containers().chain(self.ephemeral_containers());
+        let projections = self.volumes().flat_map(|volume| volume.projected().sources());
+        let (lists, variables) = (containers().flat_map(Container::env_from), containers().flat_map(Container::env));
+        let keys = variables.filter_map(|variable| variable.value_from().present());
+        (self.volumes().map(|one| (one.config_map().name(), one.secret().secret_name())))
+            .chain(projections.map(|one| (one.config_map().name(), one.secret().name())))
+            .chain(lists.map(|one| (one.config_map_ref().name(), one.secret_ref().name())))
+            .chain(keys.map(|one| (one.config_map_key_ref().name(), one.secret_key_ref().name())))
+    }
+
+    /// The containers that run side by side: the main containers, then the sidecars.
+    pub fn main_and_sidecar_containers(self) -> impl Iterator<Item = Container<'a>> {
+        self.containers().chain(self.init_containers().filter(|container| container.is_sidecar()))
+    }
+}
+
+impl<'a> PodStatus<'a> {
+    /// The condition `Ready`.
+    pub fn ready(self) -> Condition<'a> {
+        self.conditions().of_type(READY)
+    }
+
+    /// The statuses of the init containers, then those of the main containers.
+    pub fn init_and_main_statuses(self) -> impl Iterator<Item = ContainerStatus<'a>> {
+        self.init_container_statuses().chain(self.container_statuses())
+    }
+}
+
+impl Container<'_> {
+    /// Whether this init container keeps running beside the main containers.
+    pub fn is_sidecar(self) -> bool {
+        self.restart_policy().is_some_and(pod::is_sidecar)
+    }
+}
+
+impl<'a> Job<'a> {
+    /// The condition `Complete` or `Failed` of a finished Job.
+    pub fn finished(self) -> Option<Condition<'a>> {
+        self.status().conditions().find(|one| one.is_true() && matches!(one.r#type(), "Complete" | "Failed"))
+    }
+}
+
+impl Service<'_> {
+    /// Whether the Service has no address of its own.
+    pub fn is_headless(self) -> bool {
+        self.spec().cluster_ip() == "None"
+    }
+}
+
+impl<'a> ServicePort<'a> {
+    /// The protocol, with its default.
+    pub fn protocol_or_tcp(self) -> &'a str {
+        if self.protocol().is_empty() { "TCP" } else { self.protocol() }
+    }
+}
+
+impl Endpoint<'_> {
+    /// Whether the endpoint takes new connections. An unknown state counts as ready.
+    pub fn is_ready(self) -> bool {
+        self.conditions().ready() != Some(false)
+    }
+}
