@@ -65,19 +65,28 @@ pub fn quantity(value: &Value) -> Option<Quantity> {
 
 /// The room that a pod takes on its node: `spec.resources` or else its containers' requests, and its overhead.
 pub fn requests(spec: &Value) -> Amounts {
-    let mut sum = of_containers(spec, "requests");
-    sum.extend(amounts(PodSpec(spec).resources().requests()));
-    combine(&mut sum, amounts(PodSpec(spec).overhead()), Quantity::plus);
+    let spec = PodSpec(spec);
+    requests_by(spec, |container| amounts(container.resources().requests()), spec.resources().requests())
+}
+
+/// The same for other amounts: `of` gives those of a container, and `whole` stands for `spec.resources.requests`.
+pub fn requests_by(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts, whole: ResourceList<'_>) -> Amounts {
+    let mut sum = peak(spec, of);
+    sum.extend(amounts(whole));
+    combine(&mut sum, amounts(spec.overhead()), Quantity::plus);
     sum
 }
 
 /// The highest sum of `requests` or `limits` over the containers that run at one time.
-///
-/// Source: <https://kubernetes.io/docs/concepts/workloads/pods/sidecar-containers/#resource-sharing-within-containers>.
 pub fn of_containers(spec: &Value, list: &str) -> Amounts {
+    peak(PodSpec(spec), |container| amounts(ResourceList(&container.resources().json()[list])))
+}
+
+/// Source: <https://kubernetes.io/docs/concepts/workloads/pods/sidecar-containers/#resource-sharing-within-containers>.
+pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> Amounts {
     let (mut running, mut peak) = (Amounts::new(), Amounts::new());
-    let of = |container: Container<'_>| amounts(ResourceList(&container.resources().json()[list]));
-    for container in PodSpec(spec).init_containers() {
+
+    for container in spec.init_containers() {
         let mut own = of(container);
         if container.is_sidecar() {
             combine(&mut running, own, Quantity::plus);
@@ -89,14 +98,15 @@ pub fn of_containers(spec: &Value, list: &str) -> Amounts {
         }
         combine(&mut peak, own, Quantity::max);
     }
-    for container in PodSpec(spec).containers() {
+    for container in spec.containers() {
         combine(&mut running, of(container), Quantity::plus);
     }
     combine(&mut running, peak, Quantity::max);
     running
 }
 
-fn amounts(list: ResourceList<'_>) -> Amounts {
+/// The amounts of a list.
+pub fn amounts(list: ResourceList<'_>) -> Amounts {
     list.entries().map(|(name, amount)| (name.to_owned(), amount)).collect()
 }
 

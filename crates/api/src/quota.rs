@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::Value;
 
+pub use crate::pod::Amounts;
+use crate::pod::{amounts, peak};
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, SERVICES};
 use crate::storage::{self, items};
-use crate::typed::{Container, PersistentVolumeClaim, Pod};
+use crate::typed::{
+    ContainerStatus, PersistentVolumeClaim, Pod, PodSpec, PodStatus, ResourceList, ResourceRequirements,
+};
 use crate::{GroupResource, Quantity};
-
-/// Quantities by resource name.
-pub type Amounts = BTreeMap<String, Quantity>;
 
 const OF_STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 const OF_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
@@ -205,40 +206,30 @@ fn crosses_namespaces(affinity: &Value) -> bool {
     terms.any(|term| !items(&term["namespaces"]).is_empty() || !term["namespaceSelector"].is_null())
 }
 
-fn amounts(list: &Value) -> impl Iterator<Item = (String, Quantity)> {
-    list.as_object().into_iter().flatten().filter_map(|(name, amount)| Some((name.clone(), Quantity::of(amount)?)))
-}
-
 /// The `requests` or `limits` of a whole pod: the peak of its containers or its own `spec.resources`, plus its overhead.
 ///
 /// During a resize a container or pod counts with the larger of its spec and its status. Pass null as `status` for the spec alone.
 pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
-    let (mut running, mut peak) = (Amounts::new(), Amounts::new());
-    for (containers, statuses) in [("initContainers", "initContainerStatuses"), ("containers", "containerStatuses")] {
-        for container in items(&spec[containers]) {
-            let reported = items(&status[statuses]).iter().find(|one| one["name"] == container["name"]);
-            for (name, wanted) in amounts(&container["resources"][list]) {
-                let actual = reported.and_then(|one| Quantity::of(&one["resources"][list][&name])).unwrap_or_default();
-                let at_once = running.get(&name).copied().unwrap_or_default().plus(wanted.max(actual));
-                if containers == "containers" || Container(container).is_sidecar() {
-                    running.insert(name.clone(), at_once);
-                }
-                let most = peak.entry(name).or_default();
-                *most = at_once.max(*most);
-            }
+    let (spec, status) = (PodSpec(spec), PodStatus(status));
+    let larger = |wanted: ResourceRequirements<'_>, actual: ResourceRequirements<'_>| {
+        let mut larger = amounts(ResourceList(&wanted.json()[list]));
+        for (name, amount) in &mut larger {
+            *amount = ResourceList(&actual.json()[list]).get(name).unwrap_or_default().max(*amount);
         }
-    }
-    for (name, wanted) in amounts(&spec["resources"][list]) {
-        let actual = Quantity::of(&status["resources"][list][&name]).unwrap_or_default();
-        peak.insert(name, wanted.max(actual));
-    }
-    for (name, overhead) in amounts(&spec["overhead"]) {
-        if list == "requests" || peak.contains_key(&name) {
-            let sum = peak.entry(name).or_default();
+        larger
+    };
+    let mut total = peak(spec, |container| {
+        let reported = status.init_and_main_statuses().find(|one| one.name() == container.name());
+        larger(container.resources(), reported.map_or(ResourceRequirements(&Value::Null), ContainerStatus::resources))
+    });
+    total.extend(larger(spec.resources(), status.resources()));
+    for (name, overhead) in amounts(spec.overhead()) {
+        if list == "requests" || total.contains_key(&name) {
+            let sum = total.entry(name).or_default();
             *sum = sum.plus(overhead);
         }
     }
-    peak
+    total
 }
 
 #[cfg(test)]

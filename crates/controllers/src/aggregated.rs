@@ -20,8 +20,9 @@ mod tests {
 
     use coracle_api::resources::{CONFIG_MAPS, NAMESPACES};
 
+    use crate::garbage_collector::GarbageCollector;
+    use crate::namespace::NamespaceController;
     use crate::testing::{Harness, key_of};
-    use crate::{GarbageCollector, NamespaceController};
 
     #[test]
     fn deletions_are_left_to_the_sweep_while_an_aggregated_server_exists() {

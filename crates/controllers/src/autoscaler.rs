@@ -31,7 +31,7 @@ const ACTIVE: &str = "ScalingActive";
 
 /// The controller of HorizontalPodAutoscalers.
 #[derive(Debug, Default)]
-pub struct AutoscalerController {
+pub(crate) struct AutoscalerController {
     states: BTreeMap<ObjectKey, State>,
     targets: Targets,
 }

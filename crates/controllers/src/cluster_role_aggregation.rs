@@ -12,7 +12,7 @@ use crate::{Context, Controller, Outcome, Watch};
 
 /// Keeps the rules of ClusterRoles that have an `aggregationRule`.
 #[derive(Debug, Default)]
-pub struct ClusterRoleAggregationController;
+pub(crate) struct ClusterRoleAggregationController;
 
 impl Controller for ClusterRoleAggregationController {
     fn name(&self) -> &'static str {

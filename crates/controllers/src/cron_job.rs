@@ -38,7 +38,7 @@ const PRUNED_MAX: usize = 40;
 
 /// The CronJob controller.
 #[derive(Debug, Default)]
-pub struct CronJobController;
+pub(crate) struct CronJobController;
 
 impl Controller for CronJobController {
     fn name(&self) -> &'static str {

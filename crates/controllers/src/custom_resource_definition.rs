@@ -14,11 +14,10 @@ use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
 
+use crate::manager::ACTIONS_MAX;
 use crate::object::{condition, delete, is_held_by, patch, set_condition};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How many actions one reconcile returns; the manager takes no more.
-const BATCH_MAX: usize = 100;
 /// A reconcile reads all names of a group. The controller rests this long for each hundred definitions in the group.
 const REST: Duration = Duration::from_millis(2);
 
@@ -26,7 +25,7 @@ const REST: Duration = Duration::from_millis(2);
 ///
 /// Its key is the API group, so that two definitions never get the same name.
 #[derive(Debug, Default)]
-pub struct CrdNamingController;
+pub(crate) struct CrdNamingController;
 
 impl Controller for CrdNamingController {
     fn name(&self) -> &'static str {
@@ -51,7 +50,7 @@ impl Controller for CrdNamingController {
             accept(definition, taken.get_or_insert_with(all), context.now.wall)
         });
         let rest = REST * (group.len() / 100) as u32;
-        Outcome { actions: actions.take(BATCH_MAX).collect(), requeue_after: None, rest }
+        Outcome { actions: actions.take(ACTIONS_MAX).collect(), requeue_after: None, rest }
     }
 }
 
@@ -135,7 +134,7 @@ fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: T
 
 /// Deletes the objects of a terminating definition, then removes the definition's finalizer.
 #[derive(Debug, Default)]
-pub struct CrdFinalizer;
+pub(crate) struct CrdFinalizer;
 
 impl Controller for CrdFinalizer {
     fn name(&self) -> &'static str {
@@ -156,7 +155,7 @@ impl Controller for CrdFinalizer {
             let remain = definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
             let all = view.list(&definition.group_resource, None).take_while(|_| remain);
             let standing = all.filter(|object| !object.is_terminating());
-            let batch = refusals.pick(standing, BATCH_MAX, |object| object.key());
+            let batch = refusals.pick(standing, ACTIONS_MAX, |object| object.key());
             // A batch has refused objects only when no others are left, and then not always the same ones.
             let is_refused = batch.iter().any(|object| refusals.message(object.key()).is_some());
             let all = view.list(&definition.group_resource, None).take_while(|_| is_refused);

@@ -33,14 +33,14 @@ const KIND: Kind = Kind {
 
 /// The DaemonSet controller.
 #[derive(Debug)]
-pub struct DaemonSetController {
+pub(crate) struct DaemonSetController {
     rng: Rng,
     sets: Slotted,
 }
 
 impl DaemonSetController {
     /// A controller that draws pod names from `rng`.
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self { rng, sets: Slotted::default() }
     }
 }

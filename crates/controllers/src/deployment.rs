@@ -26,7 +26,7 @@ mod status;
 
 /// The Deployment controller.
 #[derive(Debug, Default)]
-pub struct DeploymentController;
+pub(crate) struct DeploymentController;
 
 impl Controller for DeploymentController {
     fn name(&self) -> &'static str {

@@ -28,7 +28,7 @@ const REST_A_POD: Duration = Duration::from_micros(20);
 
 /// The controller of PodDisruptionBudgets.
 #[derive(Debug)]
-pub struct DisruptionController;
+pub(crate) struct DisruptionController;
 
 impl Controller for DisruptionController {
     fn name(&self) -> &'static str {

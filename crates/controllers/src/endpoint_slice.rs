@@ -28,7 +28,7 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 
 /// The EndpointSlice controller.
 #[derive(Debug)]
-pub struct EndpointSliceController {
+pub(crate) struct EndpointSliceController {
     rng: Rng,
     /// Only Services with a full slice have an entry.
     settled: BTreeMap<ObjectKey, Settled>,
@@ -36,7 +36,7 @@ pub struct EndpointSliceController {
 
 impl EndpointSliceController {
     /// A controller that draws the names of slices from `rng`.
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self { rng, settled: BTreeMap::new() }
     }
 }

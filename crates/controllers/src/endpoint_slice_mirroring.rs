@@ -27,13 +27,13 @@ const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
 /// The EndpointSlice mirroring controller.
 #[derive(Debug)]
-pub struct EndpointSliceMirroringController {
+pub(crate) struct EndpointSliceMirroringController {
     rng: Rng,
 }
 
 impl EndpointSliceMirroringController {
     /// A controller that draws the names of slices from `rng`.
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self { rng }
     }
 }

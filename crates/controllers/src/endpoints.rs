@@ -28,7 +28,7 @@ const LAST_CHANGE: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
 /// The Endpoints controller.
 #[derive(Debug, Default)]
-pub struct EndpointsController;
+pub(crate) struct EndpointsController;
 
 impl Controller for EndpointsController {
     fn name(&self) -> &'static str {

@@ -9,7 +9,7 @@ use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// The controller of generic ephemeral volumes.
 #[derive(Debug, Default)]
-pub struct EphemeralVolumeController;
+pub(crate) struct EphemeralVolumeController;
 
 impl Controller for EphemeralVolumeController {
     fn name(&self) -> &'static str {

@@ -8,14 +8,15 @@ use coracle_api::{Fields, GroupResource, ObjectKey};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::{Action, Context, Controller, Outcome, Watch};
+use crate::object::delete_unchanged;
+use crate::{Context, Controller, Outcome, Watch};
 
 /// How long an Event stays after its last write: the default of kube-apiserver's `--event-ttl`.
 const EVENT_TTL: Duration = Duration::from_hours(1);
 
 /// A controller that deletes each object of a resource at a time that follows from the object.
 #[derive(Debug)]
-pub struct ExpiryController {
+pub(crate) struct ExpiryController {
     name: &'static str,
     resource: GroupResource,
     propagation: &'static str,
@@ -26,7 +27,7 @@ pub struct ExpiryController {
 
 impl ExpiryController {
     /// Deletes a finished Job, with its pods, when its `spec.ttlSecondsAfterFinished` has passed.
-    pub fn of_jobs() -> Self {
+    pub(crate) fn of_jobs() -> Self {
         let expires = |job: &Value| {
             let ttl = seconds(Job(job).spec().ttl_seconds_after_finished()?);
             Some(Job(job).finished()?.last_transition_time()? + ttl)
@@ -41,7 +42,7 @@ impl ExpiryController {
     }
 
     /// Deletes an Event an hour after its last write. The managed fields have that time by the server's clock.
-    pub fn of_events() -> Self {
+    pub(crate) fn of_events() -> Self {
         const TIMES: Fields = Fields::Only(&[
             ("creationTimestamp", Fields::All),
             ("managedFields", Fields::Only(&[("time", Fields::All)])),
@@ -56,7 +57,7 @@ impl ExpiryController {
     }
 
     /// Deletes an issued, denied or failed CertificateSigningRequest an hour after the decision, and any other after a day.
-    pub fn of_signing_requests() -> Self {
+    pub(crate) fn of_signing_requests() -> Self {
         let expires = |request: &Value| {
             let is_issued = !CertificateSigningRequest(request).status().certificate().is_empty();
             let is_final = |one: &Condition<'_>| {
@@ -96,15 +97,7 @@ impl Controller for ExpiryController {
             return Outcome { requeue_after: Some(at.saturating_since(context.now.wall)), ..Outcome::default() };
         }
         // The revision protects an object whose time a client extends at this moment.
-        let (uid, revision) = (object.metadata().uid.clone(), Some(object.revision()));
-        vec![Action::Delete {
-            key: key.clone(),
-            uid,
-            revision,
-            propagation: Some(self.propagation),
-            grace_period: None,
-        }]
-        .into()
+        vec![delete_unchanged(object, Some(self.propagation))].into()
     }
 }
 

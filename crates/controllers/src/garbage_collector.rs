@@ -12,15 +12,14 @@ use coracle_api::{Object, ObjectKey, OwnerReference, Uid};
 use coracle_store::View;
 use serde_json::json;
 
-use crate::object::{is_held_by, owner_references, patch, set_finalizer, warning};
+use crate::manager::ACTIONS_MAX;
+use crate::object::{delete_unchanged, is_held_by, owner_references, patch, set_finalizer, warning};
 use crate::{Action, Context, Controller, Outcome, Watch, aggregated};
 
 /// An object with this finalizer goes after its dependents.
 const FOREGROUND: &str = "foregroundDeletion";
 /// An object with this finalizer leaves its dependents behind.
 const ORPHAN: &str = "orphan";
-/// How many dependents are handled at once; the manager takes no more.
-const BATCH_MAX: usize = 100;
 /// How often an owner that waits for the sweep of aggregated servers checks that such a server still exists.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(30);
 /// How often the collector looks again for an owner of a kind that is not served. Kubernetes reads discovery as often.
@@ -30,7 +29,7 @@ const DELETED_MAX: usize = 10_000;
 
 /// The garbage collector.
 #[derive(Debug, Default)]
-pub struct GarbageCollector {
+pub(crate) struct GarbageCollector {
     /// The last deleted custom objects that had dependents, each with its namespace. Their definition may go before those dependents.
     deleted: BTreeMap<Uid, Arc<str>>,
     /// The keys of `deleted`, the oldest first.
@@ -179,14 +178,8 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
     } else {
         "Background"
     };
-    outcome.actions.push(Action::Delete {
-        key: object.key().clone(),
-        uid: object.metadata().uid.clone(),
-        // Owners may have been added since: then it is looked at again.
-        revision: Some(object.revision()),
-        propagation: Some(propagation),
-        grace_period: None,
-    });
+    // The collector looks again if the object has got an owner meanwhile.
+    outcome.actions.push(delete_unchanged(object, Some(propagation)));
     outcome
 }
 
@@ -204,7 +197,7 @@ fn invalid_namespace(object: &Object, reference: &OwnerReference) -> Action {
 fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Object>) -> Outcome {
     let Some(uid) = &owner.metadata().uid else { return Outcome::default() };
     let dependents: Vec<Action> = refusals
-        .pick(view.owned_by(uid), BATCH_MAX, |dependent| dependent.key())
+        .pick(view.owned_by(uid), ACTIONS_MAX, |dependent| dependent.key())
         .into_iter()
         .map(|dependent| without_references(dependent, |reference| reference.uid == *uid))
         .collect();

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use self::scale::Backoff;
 use self::tally::Tally;
 use self::verdict::Verdict;
+use crate::manager::ACTIONS_MAX;
 use crate::object::{condition, count, notice, patch_status, read, set_condition, set_finalizer, value_of, warning};
 use crate::pod::PodEntry;
 use crate::workload::{Batches, Owner, REST_PER_POD, owners_of};
@@ -36,8 +37,6 @@ const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// The annotations with the numbers of counted and of ignored failures that an index had before this pod.
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-/// How many finalizers one reconcile removes: the manager takes no more actions.
-const RELEASES_MAX: usize = 100;
 
 /// The controller's memory of a running Job. A new leader starts without it, which can shorten one back-off.
 #[derive(Debug, Default)]
@@ -49,14 +48,14 @@ struct Progress {
 
 /// The Job controller. Its keys are Jobs, and pods whose tracking finalizer no Job needs any more.
 #[derive(Debug)]
-pub struct JobController {
+pub(crate) struct JobController {
     rng: Rng,
     progress: BTreeMap<ObjectKey, Progress>,
 }
 
 impl JobController {
     /// A controller that draws pod names from `rng`.
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self { rng, progress: BTreeMap::new() }
     }
 }
@@ -124,7 +123,7 @@ fn is_tracked(pod: &Object) -> bool {
 
 /// Adds or removes the tracking finalizer of a batch of these pods.
 fn set_tracked<'a>(context: Context<'_>, pods: impl Iterator<Item = &'a PodEntry>, is_tracked: bool) -> Vec<Action> {
-    let batch = context.refusals.pick(pods, RELEASES_MAX, |entry| entry.object.key());
+    let batch = context.refusals.pick(pods, ACTIONS_MAX, |entry| entry.object.key());
     batch.into_iter().map(|entry| set_finalizer(&entry.object, TRACKING, is_tracked)).collect()
 }
 

@@ -134,17 +134,6 @@ impl Manager {
         !self.pods.is_complete() || !self.sweep.is_over()
     }
 
-    fn sweep(&mut self, view: &View) {
-        let mut room = OBJECTS_PER_SLICE;
-        while room > 0 && !self.sweep.is_over() {
-            let slice = self.sweep.next(view, room);
-            room -= slice.len();
-            for object in slice {
-                self.wake(view, object);
-            }
-        }
-    }
-
     /// The machine slept, or its clock was set: everything is reconciled anew, with deadlines from the stored objects.
     pub fn clock_jumped(&mut self, view: &View, now: Now) {
         for controller in &mut self.controllers {
@@ -169,7 +158,9 @@ impl Manager {
             // A workload would replace the pods that the index still lacks.
             return Vec::new();
         }
-        self.sweep(view);
+        for object in self.sweep.next(view, OBJECTS_PER_SLICE) {
+            self.wake(view, object);
+        }
         self.ask_again(view, budget);
         for (slot, failure) in std::mem::take(&mut self.unreported) {
             self.report(view, &slot, &failure);

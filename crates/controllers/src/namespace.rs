@@ -12,18 +12,17 @@ use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
+use crate::manager::ACTIONS_MAX;
 use crate::object::{conditions_of, delete, patch_status, read, set_condition};
 use crate::workload::REST_PER_POD;
 use crate::{Action, Context, Controller, Outcome, Refusals, Watch, aggregated};
 
-/// How many objects are deleted at once; the manager takes no more.
-const BATCH_MAX: usize = 100;
 /// The finalizer that this controller removes.
 const KUBERNETES: &str = "kubernetes";
 
 /// The namespace controller.
 #[derive(Debug, Default)]
-pub struct NamespaceController;
+pub(crate) struct NamespaceController;
 
 impl Controller for NamespaceController {
     fn name(&self) -> &'static str {
@@ -49,7 +48,7 @@ impl Controller for NamespaceController {
                 || aggregated::servers(context.view).next().is_none();
             return Vec::from_iter(is_swept.then(|| finalize(&object))).into();
         }
-        let batch = context.refusals.pick(&content.standing, BATCH_MAX, |object| object.key());
+        let batch = context.refusals.pick(&content.standing, ACTIONS_MAX, |object| object.key());
         let deletions = batch.iter().map(|object| delete(object, Some("Background")));
         if content.untried > 0 {
             return deletions.collect::<Vec<_>>().into();
@@ -61,7 +60,7 @@ impl Controller for NamespaceController {
         let status = patch_status(&object, &value, json!({"conditions": conditions}));
         let actions = status.into_iter().chain(deletions).collect();
         // Each object that goes wakes the namespace, and this look read all that remain.
-        let rest = REST_PER_POD * content.counts.values().sum::<usize>().saturating_sub(BATCH_MAX) as u32;
+        let rest = REST_PER_POD * content.counts.values().sum::<usize>().saturating_sub(ACTIONS_MAX) as u32;
         Outcome { actions, requeue_after: None, rest }
     }
 }
@@ -143,7 +142,7 @@ impl Content {
                     Some(why) => _ = self.errors.entry(object.key().resource.clone()).or_insert_with(|| why.to_owned()),
                     None => self.untried += 1,
                 }
-                if self.untried >= BATCH_MAX {
+                if self.untried >= ACTIONS_MAX {
                     return;
                 }
             }

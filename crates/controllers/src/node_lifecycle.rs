@@ -52,7 +52,7 @@ const FIELDS: Fields = Fields::Only(&[("spec", Fields::All), ("status", Fields::
 
 /// The node lifecycle controller.
 #[derive(Debug, Default)]
-pub struct NodeLifecycleController {
+pub(crate) struct NodeLifecycleController {
     /// The time of each node's last heartbeat, or of its first appearance.
     heard: BTreeMap<String, Instant>,
     /// Each node's Ready condition at the last reconcile.

@@ -151,6 +151,12 @@ pub(crate) fn delete(object: &Object, propagation: Option<&'static str>) -> Acti
     }
 }
 
+/// Deletes an object only if nothing has changed it since it was read.
+pub(crate) fn delete_unchanged(object: &Object, propagation: Option<&'static str>) -> Action {
+    let (key, uid) = (object.key().clone(), object.metadata().uid.clone());
+    Action::Delete { key, uid, revision: Some(object.revision()), propagation, grace_period: None }
+}
+
 /// An Event of type `Normal` about an object.
 pub(crate) fn notice(object: &Object, reason: &'static str, message: impl Into<String>) -> Action {
     Action::Event(EventRecord::new(object.key(), object.metadata().uid.as_ref(), EventType::Normal, reason, message))

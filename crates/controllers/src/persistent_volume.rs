@@ -23,7 +23,7 @@ const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// The controller of PersistentVolumeClaims and PersistentVolumes.
 #[derive(Debug, Default)]
-pub struct PersistentVolumeController {
+pub(crate) struct PersistentVolumeController {
     /// The last Events of each object that waits. They are not repeated at every change of a node or a class.
     reported: BTreeMap<ObjectKey, Vec<Action>>,
 }

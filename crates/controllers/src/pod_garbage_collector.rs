@@ -22,7 +22,7 @@ const QUARANTINE: Duration = Duration::from_secs(40);
 
 /// The pod garbage collector.
 #[derive(Debug)]
-pub struct PodGarbageCollector {
+pub(crate) struct PodGarbageCollector {
     terminated_max: usize,
     /// Ended pods, the oldest first.
     terminated: BTreeSet<(Option<Timestamp>, ObjectKey)>,
@@ -39,7 +39,7 @@ impl Default for PodGarbageCollector {
 
 impl PodGarbageCollector {
     /// A collector that keeps this many ended pods.
-    pub fn keeping(terminated_max: usize) -> Self {
+    pub(crate) fn keeping(terminated_max: usize) -> Self {
         Self { terminated_max, terminated: BTreeSet::new(), created: BTreeMap::new(), missing: BTreeMap::new() }
     }
 

@@ -74,13 +74,9 @@ impl PodIndex {
     }
 
     /// Continues a rebuild with at most `room` pods of the view that it last followed.
-    pub(crate) fn load(&mut self, view: &View, mut room: usize) {
-        while room > 0 && !self.is_complete() {
-            let slice = self.unread.next(view, room);
-            room -= slice.len();
-            for pod in slice {
-                self.put(pod);
-            }
+    pub(crate) fn load(&mut self, view: &View, room: usize) {
+        for pod in self.unread.next(view, room) {
+            self.put(pod);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{Context, Controller, Outcome, Watch};
 
 /// Asks for one type check for each generation of a policy.
 #[derive(Debug, Default)]
-pub struct PolicyStatusController;
+pub(crate) struct PolicyStatusController;
 
 impl Controller for PolicyStatusController {
     fn name(&self) -> &'static str {

@@ -35,7 +35,7 @@ struct Progress {
 
 /// The controller of ReplicaSets, or of ReplicationControllers.
 #[derive(Debug)]
-pub struct ReplicaSetController {
+pub(crate) struct ReplicaSetController {
     name: &'static str,
     gvk: Gvk,
     watches: Vec<Watch>,
@@ -45,7 +45,7 @@ pub struct ReplicaSetController {
 
 impl ReplicaSetController {
     /// A controller that draws pod names from `rng`.
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICA_SETS),
             Watch::of_metadata(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet")),
@@ -54,7 +54,7 @@ impl ReplicaSetController {
     }
 
     /// The same for ReplicationControllers.
-    pub fn of_replication_controllers(rng: Rng) -> Self {
+    pub(crate) fn of_replication_controllers(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICATION_CONTROLLERS),
             Watch::of_metadata(PODS, |view, pod| {

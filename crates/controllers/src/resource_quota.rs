@@ -21,7 +21,7 @@ const REST_AN_OBJECT: Duration = Duration::from_micros(100);
 
 /// The controller of ResourceQuotas.
 #[derive(Debug)]
-pub struct ResourceQuotaController;
+pub(crate) struct ResourceQuotaController;
 
 impl Controller for ResourceQuotaController {
     fn name(&self) -> &'static str {

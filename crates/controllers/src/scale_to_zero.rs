@@ -23,7 +23,7 @@ const FAILED: &str = "FailedScaleToZero";
 
 /// The controller that stops annotated Deployments while no client calls their Services.
 #[derive(Debug, Default)]
-pub struct ScaleToZeroController {
+pub(crate) struct ScaleToZeroController {
     timers: BTreeMap<ObjectKey, Timer>,
     /// The time of the last question.
     asked: Option<Instant>,

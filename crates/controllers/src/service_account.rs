@@ -18,7 +18,7 @@ const ABOUT: &str = "Contains a CA bundle that can be used to verify the kube-ap
 
 /// Keeps the ServiceAccount `default` in every namespace.
 #[derive(Debug, Default)]
-pub struct ServiceAccountController;
+pub(crate) struct ServiceAccountController;
 
 impl Controller for ServiceAccountController {
     fn name(&self) -> &'static str {
@@ -44,13 +44,13 @@ impl Controller for ServiceAccountController {
 
 /// Keeps the ConfigMap `kube-root-ca.crt` in every namespace.
 #[derive(Debug)]
-pub struct RootCaPublisher {
+pub(crate) struct RootCaPublisher {
     certificate: String,
 }
 
 impl RootCaPublisher {
     /// Publishes this certificate (PEM).
-    pub fn new(certificate: impl Into<String>) -> Self {
+    pub(crate) fn new(certificate: impl Into<String>) -> Self {
         Self { certificate: certificate.into() }
     }
 }

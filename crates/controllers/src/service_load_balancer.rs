@@ -36,7 +36,7 @@ const REACH: Fields = Fields::Only(&[
 
 /// The controller.
 #[derive(Debug)]
-pub struct ServiceLoadBalancerController;
+pub(crate) struct ServiceLoadBalancerController;
 
 impl Controller for ServiceLoadBalancerController {
     fn name(&self) -> &'static str {

@@ -37,7 +37,7 @@ const KIND: Kind = Kind {
 
 /// The StatefulSet controller.
 #[derive(Debug, Default)]
-pub struct StatefulSetController(Slotted);
+pub(crate) struct StatefulSetController(Slotted);
 
 impl Controller for StatefulSetController {
     fn name(&self) -> &'static str {

@@ -18,7 +18,7 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// The taint eviction controller.
 #[derive(Debug, Default)]
-pub struct TaintEvictionController {
+pub(crate) struct TaintEvictionController {
     /// Pods that will be deleted, to tell of it when they are not.
     waiting: BTreeSet<ObjectKey>,
 }

@@ -12,7 +12,7 @@ const FINALIZER: &str = "kubernetes.io/vac-protection";
 
 /// The protection controller of VolumeAttributesClasses.
 #[derive(Debug)]
-pub struct VolumeAttributesClassProtection;
+pub(crate) struct VolumeAttributesClassProtection;
 
 impl Controller for VolumeAttributesClassProtection {
     fn name(&self) -> &'static str {

@@ -36,6 +36,7 @@
 
 use std::collections::BTreeSet;
 
+use coracle_api::typed::Container;
 use serde_json::Value;
 
 /// An optional capability of a runtime.
@@ -93,25 +94,7 @@ impl RuntimeFeature {
 
     /// All of them, for a runtime that only pretends to run.
     pub fn all() -> BTreeSet<Self> {
-        use RuntimeFeature::{
-            BlockDevices, HostNamespaces, HostPaths, HostPorts, Input, Privileges, Resolver, ResourceClaims,
-            SecurityProfiles, SharedProcesses, StopSignals, Terminal, Windows,
-        };
-        BTreeSet::from([
-            HostNamespaces,
-            HostPaths,
-            SharedProcesses,
-            Privileges,
-            SecurityProfiles,
-            Input,
-            Terminal,
-            BlockDevices,
-            HostPorts,
-            Resolver,
-            StopSignals,
-            ResourceClaims,
-            Windows,
-        ])
+        Self::of_linux().into_iter().chain([Self::BlockDevices, Self::ResourceClaims, Self::Windows]).collect()
     }
 }
 
@@ -190,7 +173,7 @@ pub(crate) fn check(
 ) -> Result<(), String> {
     refusal(spec, POD_RULES, "spec", features)?;
     let containers = spec[list].as_array().map(Vec::as_slice).unwrap_or_default();
-    for (index, found) in containers.iter().enumerate().filter(|(_, found)| found["name"] == *container) {
+    for (index, found) in containers.iter().enumerate().filter(|(_, found)| Container(found).name() == container) {
         refusal(found, CONTAINER_RULES, &format!("spec.{list}[{index}]"), features)?;
     }
     Ok(())

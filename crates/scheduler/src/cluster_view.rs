@@ -46,7 +46,7 @@ impl NodeSpec {
             taints: spec.taints().collect(),
             unschedulable: spec.unschedulable(),
             restarts_all: coracle_api::pod::is_declared(node, coracle_api::pod::FEATURE_RESTART_ALL),
-            allocatable: Resources::of(allocatable),
+            allocatable: Resources::of(coracle_api::pod::amounts(allocatable)),
             pods_max: allocatable.get("pods").unwrap_or_default().units(),
         }
     }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api::pod::RUNTIME_RESOURCE_PREFIX;
-use coracle_api::typed::{Container, ContainerStatus, PodSpec, PodStatus, ResourceList};
+use coracle_api::Quantity;
+use coracle_api::pod::{Amounts, RUNTIME_RESOURCE_PREFIX, amounts, requests, requests_by};
+use coracle_api::typed::{Container, ContainerStatus, PodSpec, PodStatus};
 use serde_json::Value;
 
 /// The requests that scoring assumes for a container without any: 100m and 200Mi, as in Kubernetes.
-const DEFAULT_MILLI_CPU: i64 = 100;
-const DEFAULT_MEMORY: i64 = 200 << 20;
+const DEFAULT_CPU: Quantity = Quantity::from_millis(100);
+const DEFAULT_MEMORY: Quantity = Quantity::from_units(200 << 20);
 
 /// Amounts by resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,19 +22,17 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    /// Reads a `ResourceList`; quantities that cannot be read count as nothing.
-    pub(crate) fn of(list: ResourceList<'_>) -> Self {
+    /// The amounts that a node can run out of.
+    pub(crate) fn of(amounts: Amounts) -> Self {
         let mut resources = Self::default();
-        for (name, quantity) in list.entries() {
-            match name {
+        for (name, quantity) in amounts {
+            match name.as_str() {
                 "cpu" => resources.milli_cpu = quantity.millis(),
                 "memory" => resources.memory = quantity.units(),
                 "ephemeral-storage" => resources.ephemeral_storage = quantity.units(),
                 "pods" => {}
                 name if name.starts_with(RUNTIME_RESOURCE_PREFIX) => {}
-                name => {
-                    resources.extended.insert(name.to_owned(), quantity.units());
-                }
+                _ => _ = resources.extended.insert(name, quantity.units()),
             }
         }
         resources
@@ -51,21 +50,6 @@ impl Resources {
         self.combine(other, i64::max);
     }
 
-    /// Puts the amounts of a list in the place of its own, where the list has them.
-    fn replace(&mut self, list: ResourceList<'_>) {
-        let other = Self::of(list);
-        for (name, own, amount) in [
-            ("cpu", &mut self.milli_cpu, other.milli_cpu),
-            ("memory", &mut self.memory, other.memory),
-            ("ephemeral-storage", &mut self.ephemeral_storage, other.ephemeral_storage),
-        ] {
-            if list.get(name).is_some() {
-                *own = amount;
-            }
-        }
-        self.extended.extend(other.extended);
-    }
-
     fn combine(&mut self, other: &Self, with: impl Fn(i64, i64) -> i64) {
         self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
         self.memory = with(self.memory, other.memory);
@@ -77,61 +61,31 @@ impl Resources {
     }
 }
 
-/// A pod's requests: the sum of its containers or the peak of its init containers, plus its overhead. `spec.resources`
-/// overrides the containers.
+/// The room that a pod takes.
 pub(crate) fn requests_of(spec: PodSpec<'_>) -> Resources {
-    total(spec, |container| Resources::of(container.resources().requests()), spec.resources().requests())
+    Resources::of(requests(spec.json()))
 }
 
 /// The same for comparing nodes: a container that asks for no CPU or memory counts a little.
 pub(crate) fn weights_of(spec: PodSpec<'_>) -> Resources {
     let weight = |container: Container<'_>| {
-        let list = container.resources().requests();
-        let mut resources = Resources::of(list);
-        if list.get("cpu").is_none() {
-            resources.milli_cpu = DEFAULT_MILLI_CPU;
-        }
-        if list.get("memory").is_none() {
-            resources.memory = DEFAULT_MEMORY;
-        }
-        resources
+        let mut own = amounts(container.resources().requests());
+        own.entry("cpu".into()).or_insert(DEFAULT_CPU);
+        own.entry("memory".into()).or_insert(DEFAULT_MEMORY);
+        own
     };
-    total(spec, weight, spec.resources().requests())
+    Resources::of(requests_by(spec, weight, spec.resources().requests()))
 }
 
 /// The room that a pod holds by its status. During a resize the node has allocated one size, and the containers may have another.
 pub(crate) fn held_by(spec: PodSpec<'_>, status: PodStatus<'_>) -> Resources {
     let by_name: BTreeMap<_, _> = status.init_and_main_statuses().map(|one| (one.name(), one)).collect();
     let of = |container: Container<'_>| by_name.get(container.name()).copied().unwrap_or(ContainerStatus(&Value::Null));
-    let mut held = total(spec, |one| Resources::of(of(one).allocated_resources()), status.allocated_resources());
-    held.raise_to(&total(spec, |one| Resources::of(of(one).resources().requests()), status.resources().requests()));
+    let allocated = requests_by(spec, |one| amounts(of(one).allocated_resources()), status.allocated_resources());
+    let applied = requests_by(spec, |one| amounts(of(one).resources().requests()), status.resources().requests());
+    let mut held = Resources::of(allocated);
+    held.raise_to(&Resources::of(applied));
     held
-}
-
-/// The sum over a pod whose containers each need `request`. The amounts of `whole` override that sum.
-fn total(spec: PodSpec<'_>, request: impl Fn(Container<'_>) -> Resources, whole: ResourceList<'_>) -> Resources {
-    let mut sum = Resources::default();
-    for container in spec.containers() {
-        sum.add(&request(container));
-    }
-    let (mut peak, mut sidecars) = (Resources::default(), Resources::default());
-    for container in spec.init_containers() {
-        let own = request(container);
-        if container.is_sidecar() {
-            sidecars.add(&own);
-        } else {
-            // The sum covers the sidecars' other resources. Going over them for each container would be quadratic.
-            let shared = own.extended.keys().filter_map(|name| Some((name.clone(), *sidecars.extended.get(name)?)));
-            let mut at_once = Resources { extended: shared.collect(), ..sidecars };
-            at_once.add(&own);
-            peak.raise_to(&at_once);
-        }
-    }
-    sum.add(&sidecars);
-    sum.raise_to(&peak);
-    sum.replace(whole);
-    sum.add(&Resources::of(spec.overhead()));
-    sum
 }
 
 #[cfg(test)]

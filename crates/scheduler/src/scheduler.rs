@@ -70,17 +70,6 @@ impl Scheduler {
         *self = Self { sweep, now, ..Self::default() };
     }
 
-    fn sweep(&mut self, view: &View) {
-        let mut room = OBJECTS_PER_SLICE;
-        while room > 0 && !self.sweep.is_over() {
-            let slice = self.sweep.next(view, room);
-            room -= slice.len();
-            for object in slice {
-                self.take(object);
-            }
-        }
-    }
-
     /// Takes note of a change.
     pub fn observe(&mut self, change: &Change) {
         match (&change.old, &change.new) {
@@ -101,7 +90,9 @@ impl Scheduler {
     /// Decides on at most `budget` pods; one that the view no longer has is dropped. Nothing is decided before a resync is over.
     pub fn schedule(&mut self, view: &View, now: Now, rng: &mut Rng, budget: usize) -> Vec<Decision> {
         self.now = now.mono;
-        self.sweep(view);
+        for object in self.sweep.next(view, OBJECTS_PER_SLICE) {
+            self.take(object);
+        }
         if !self.sweep.is_over() {
             return Vec::new();
         }

@@ -29,19 +29,20 @@ impl Sweep {
         self.resources.is_empty()
     }
 
-    /// The next objects, at most `budget` of them and all of one resource. None of a resource may be left: ask [`Self::is_over`].
+    /// The next objects, at most `budget` of them.
     pub fn next<'a>(&mut self, view: &'a View, budget: usize) -> Vec<&'a Arc<Object>> {
-        let Some(resource) = self.resources.front() else { return Vec::new() };
-        let left = match &self.after {
-            Some((namespace, name)) => view.list_after(resource, None, (namespace, name)),
-            None => view.list(resource, None),
-        };
-        let slice: Vec<&Arc<Object>> = left.take(budget).collect();
-        if slice.len() < budget {
-            self.resources.pop_front();
-            self.after = None;
-        } else if let Some(last) = slice.last() {
-            self.after = Some((Arc::clone(&last.key().namespace), Arc::clone(&last.key().name)));
+        let mut slice: Vec<&Arc<Object>> = Vec::new();
+        while let Some(resource) = self.resources.front().filter(|_| slice.len() < budget) {
+            let left = match &self.after {
+                Some((namespace, name)) => view.list_after(resource, None, (namespace, name)),
+                None => view.list(resource, None),
+            };
+            slice.extend(left.take(budget - slice.len()));
+            let last = slice.last().filter(|_| slice.len() == budget).map(|last| last.key());
+            self.after = last.map(|key| (Arc::clone(&key.namespace), Arc::clone(&key.name)));
+            if self.after.is_none() {
+                self.resources.pop_front();
+            }
         }
         slice
     }

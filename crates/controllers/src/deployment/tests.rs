@@ -4,7 +4,7 @@ use coracle_api::resources::PODS;
 use coracle_base::Rng;
 
 use super::*;
-use crate::ReplicaSetController;
+use crate::replica_set::ReplicaSetController;
 use crate::testing::Harness;
 
 fn harness(fixture: &str) -> Harness {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::ExpiryController;
+use crate::expiry::ExpiryController;
 use crate::testing::{Harness, key_of};
 
 const INDEXED: &str = "spec.completionMode=Indexed spec.completions=3 spec.parallelism=3";

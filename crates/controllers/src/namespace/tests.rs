@@ -4,8 +4,9 @@ use coracle_api::resources::CONFIG_MAPS;
 use coracle_base::Now;
 
 use super::*;
+use crate::service_account::RootCaPublisher;
+use crate::service_account::ServiceAccountController;
 use crate::testing::{Harness, key_of};
-use crate::{RootCaPublisher, ServiceAccountController};
 
 fn harness(fixture: &str) -> Harness {
     Harness::new(vec![Box::new(NamespaceController)], fixture)

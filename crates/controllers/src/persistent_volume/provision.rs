@@ -86,7 +86,7 @@ fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: Storag
         "spec": {
             "accessModes": claim.spec().access_modes().json(),
             "capacity": {"storage": claim.spec().resources().requests().json()["storage"]},
-            "claimRef": PersistentVolume(&Value::Null).reservation( claim)["spec"]["claimRef"],
+            "claimRef": PersistentVolume(&Value::Null).reservation(claim)["spec"]["claimRef"],
             "csi": {"driver": LOCAL_DRIVER, "volumeHandle": name, "volumeAttributes": {"node": node}},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
             "persistentVolumeReclaimPolicy": class.reclaim_policy(),

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::GarbageCollector;
+use crate::garbage_collector::GarbageCollector;
 use crate::testing::{Harness, key_of};
 
 const PARALLEL: &str = "spec.podManagementPolicy=Parallel";
