@@ -279,7 +279,7 @@ impl Verb {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
     /// The actions. Each may fail alone, unless [`Action::after`] ties it to others.
-    /// A key is not reconciled again until all of them are settled; at most 100 are taken at a time.
+    /// A key is not reconciled again until all of them are finished; at most 100 are taken at a time.
     pub actions: Vec<Action>,
     /// Reconcile again after this time even if nothing changes.
     pub requeue_after: Option<Duration>,

@@ -43,7 +43,7 @@ impl Controller for CrdNamingController {
         let registry = context.view.registry();
         let group = registry.definitions_of(&key.name);
         let mut taken = None;
-        let open = group.iter().filter(|definition| !is_settled(definition));
+        let open = group.iter().filter(|definition| !is_up_to_date(definition));
         let open = context.refusals.pick(open, usize::MAX, |definition| definition.object.key());
         let actions = open.into_iter().filter_map(|definition| {
             let all = || group.iter().flat_map(|other| names_in(&other.status["acceptedNames"])).collect();
@@ -77,7 +77,7 @@ fn names_in(names: &Value) -> impl Iterator<Item = Name<'_>> {
 
 const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
 
-fn is_settled(definition: &Definition) -> bool {
+fn is_up_to_date(definition: &Definition) -> bool {
     let recorded = || condition(items(&definition.status, "conditions"), APPROVAL).message();
     definition.is_accepted() && approval(definition).is_none_or(|(.., message)| recorded() == message)
 }

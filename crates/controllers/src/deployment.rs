@@ -174,7 +174,7 @@ struct Rollout<'a> {
 impl<'a> Rollout<'a> {
     fn new(context: Context<'a>, object: &'a Object, value: &'a Value, sets: Vec<ReplicaSet>) -> Self {
         let replicas = Workload(value).spec().replicas().unwrap_or(1);
-        let (max_surge, max_unavailable) = rollout::fenceposts(value, replicas);
+        let (max_surge, max_unavailable) = rollout::surge_and_unavailable(value, replicas);
         let new = sets.iter().position(|set| revision::same_template(&set.value, value));
         let conditions = conditions_of(value);
         Self {

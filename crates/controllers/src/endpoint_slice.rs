@@ -1,6 +1,6 @@
 //! EndpointSlices: where a Service's pods are, in slices of a hundred, so that one pod's change rewrites one slice.
 
-mod settled;
+mod unchanged;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use self::settled::Settled;
+use self::unchanged::UnchangedSlices;
 use crate::manager::ACTIONS_MAX;
 use crate::object::{delete, patch, read, value_of, warning};
 use crate::pod::PodEntry;
@@ -31,13 +31,13 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(crate) struct EndpointSliceController {
     rng: Rng,
     /// Only Services with a full slice have an entry.
-    settled: BTreeMap<ObjectKey, Settled>,
+    unchanged: BTreeMap<ObjectKey, UnchangedSlices>,
 }
 
 impl EndpointSliceController {
     /// A controller that draws the names of slices from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
-        Self { rng, settled: BTreeMap::new() }
+        Self { rng, unchanged: BTreeMap::new() }
     }
 }
 
@@ -56,7 +56,7 @@ impl Controller for EndpointSliceController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let mut settled = self.settled.remove(key).unwrap_or_default();
+        let mut unchanged = self.unchanged.remove(key).unwrap_or_default();
         // Slices of a service that is gone are the garbage collector's.
         let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
         if object.is_terminating() {
@@ -65,15 +65,15 @@ impl Controller for EndpointSliceController {
         let Some(selector) = service::selector(Service(&value)) else { return Outcome::default() };
         let mut pods = service::pods(context.pods, &key.namespace, &selector);
         let rest = REST_PER_POD * pods.len() as u32;
-        settled.subtract(context.view, &object, &mut pods);
-        let plan = Plan { view: context.view, service: &object, value: Service(&value), settled: &settled };
+        unchanged.subtract(context.view, &object, &mut pods);
+        let plan = Plan { view: context.view, service: &object, value: Service(&value), unchanged: &unchanged };
         let (actions, existing) = (plan.actions(&pods, &mut self.rng), plan.existing());
         let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect();
         for slice in existing.iter().filter(|slice| !changed.contains(slice.object.key())) {
-            settled.note(context.view, &slice.object);
+            unchanged.note(context.view, &slice.object);
         }
-        if !settled.is_empty() {
-            self.settled.insert(key.clone(), settled);
+        if !unchanged.is_empty() {
+            self.unchanged.insert(key.clone(), unchanged);
         }
         Outcome { actions, requeue_after: None, rest }
     }
@@ -125,7 +125,7 @@ struct Plan<'a> {
     view: &'a View,
     service: &'a Object,
     value: Service<'a>,
-    settled: &'a Settled,
+    unchanged: &'a UnchangedSlices,
 }
 
 impl Plan<'_> {
@@ -136,7 +136,7 @@ impl Plan<'_> {
             let (_, endpoints) = groups.entry(Value::from(ports.clone()).to_string()).or_insert((ports, Vec::new()));
             endpoints.push(self.endpoint(entry));
         }
-        if groups.is_empty() && self.settled.is_empty() {
+        if groups.is_empty() && self.unchanged.is_empty() {
             // A slice without endpoints says that the service is known and has no pods.
             groups.insert("[]".into(), (Vec::new(), Vec::new()));
         }
@@ -170,7 +170,7 @@ impl Plan<'_> {
         self.view
             .indexed(&ENDPOINT_SLICES, &format!("metadata.labels.{SERVICE_NAME_LABEL}"), service)
             .filter(|object| {
-                object.key().namespace == self.service.key().namespace && !self.settled.contains(object.key())
+                object.key().namespace == self.service.key().namespace && !self.unchanged.contains(object.key())
             })
             .filter(|object| service::service_name(object, MANAGER) == Some(service))
             .filter(|object| !object.is_terminating())

@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn endpoints_of_a_service_without_a_selector_are_mirrored_and_follow() {
         let mut h = harness(&format!("service/db spec.selector=null\nendpoints/db {SUBSETS}"));
-        h.settle();
+        h.run_until_idle();
         let name = h.world.names(&ENDPOINT_SLICES).remove(0);
         let slice = format!("slice/{name}");
         expect![[r#"
@@ -193,27 +193,27 @@ mod tests {
         .assert_eq(&format!("{}\n{}\n", h.world.field(&slice, "endpoints"), h.world.field(&slice, "ports")));
         assert!(h.world.field(&slice, "metadata.labels").contains("\"kubernetes.io/service-name\":\"db\""));
         h.apply(r#"endpoints/db subsets=[{"addresses":[{"ip":"192.168.1.9"}],"ports":[{"port":5432}]}]"#);
-        h.settle();
+        h.run_until_idle();
         assert!(h.world.field(&slice, "endpoints").contains("192.168.1.9"));
         h.apply(r#"endpoints/db subsets=[{"addresses":[{"ip":"192.168.1.9"}],"ports":[{"port":5433}]}]"#);
-        h.settle();
+        h.run_until_idle();
         assert!(h.world.field(&slice, "ports").contains("5433"), "{}", h.world.log);
         assert_eq!(h.world.names(&ENDPOINT_SLICES), [name]);
         h.apply("endpoints/db subsets=[]");
-        h.settle();
+        h.run_until_idle();
         assert!(h.world.names(&ENDPOINT_SLICES).is_empty());
     }
 
     #[test]
     fn endpoints_that_others_keep_are_not_mirrored() {
         let mut h = harness(&format!("service/web\nendpoints/web {SUBSETS}\nendpoints/alone {SUBSETS}"));
-        h.settle();
+        h.run_until_idle();
         assert!(h.world.names(&ENDPOINT_SLICES).is_empty());
         h.apply("service/web spec.selector=null");
-        h.settle();
+        h.run_until_idle();
         assert_eq!(h.world.names(&ENDPOINT_SLICES).len(), 1);
         h.apply(r#"service/web spec.selector={"app":"web"}"#);
-        h.settle();
+        h.run_until_idle();
         assert!(h.world.names(&ENDPOINT_SLICES).is_empty());
     }
 }

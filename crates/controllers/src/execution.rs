@@ -29,7 +29,7 @@ struct Step {
     prerequisites: Vec<usize>,
     /// The action, until it goes out.
     action: Option<Action>,
-    is_settled: bool,
+    is_finished: bool,
     result: ActionResult,
 }
 
@@ -46,7 +46,7 @@ impl Execution {
                 previous = earlier.last().copied();
                 earlier.push(index);
             }
-            Step { verb, previous, prerequisites, action: Some(action), is_settled: false, result: None }
+            Step { verb, previous, prerequisites, action: Some(action), is_finished: false, result: None }
         });
         Self { steps: steps.collect() }
     }
@@ -56,7 +56,7 @@ impl Execution {
         for index in 0..self.steps.len() {
             let step = &self.steps[index];
             let mut awaited = step.prerequisites.iter().chain(&step.previous);
-            if step.action.is_none() || awaited.any(|other| !self.steps[*other].is_settled) {
+            if step.action.is_none() || awaited.any(|other| !self.steps[*other].is_finished) {
                 continue;
             }
             let may_go = step.prerequisites.iter().all(|other| self.steps[*other].result == Some(Ok(())));
@@ -65,7 +65,7 @@ impl Execution {
             if may_go {
                 return action.map(|action| (index, action));
             }
-            step.is_settled = true;
+            step.is_finished = true;
         }
         None
     }
@@ -74,12 +74,12 @@ impl Execution {
     pub fn answered(&mut self, index: usize, result: Result<(), Status>) {
         let step = &mut self.steps[index];
         let is_gone = step.verb == Verb::Delete && result.as_ref().is_err_and(|status| status.code == 404);
-        (step.is_settled, step.result) = (true, Some(if is_gone { Ok(()) } else { result }));
+        (step.is_finished, step.result) = (true, Some(if is_gone { Ok(()) } else { result }));
     }
 
     /// Whether every action is answered or dropped. Ask after [`Self::next_ready`] has returned `None`.
-    pub fn is_settled(&self) -> bool {
-        self.steps.iter().all(|step| step.is_settled)
+    pub fn is_finished(&self) -> bool {
+        self.steps.iter().all(|step| step.is_finished)
     }
 
     /// The results, in the order of the actions.
@@ -119,10 +119,10 @@ mod tests {
         execution.answered(0, Err(Status::failure(403, None, "no")));
         assert_eq!(ready(&mut execution), [3]);
         for index in [3, 5, 6] {
-            assert!(!execution.is_settled());
+            assert!(!execution.is_finished());
             execution.answered(index, Ok(()));
         }
-        assert!(execution.is_settled());
+        assert!(execution.is_finished());
         assert_eq!(execution.into_results()[1..3], [None, None]);
     }
 }

@@ -205,13 +205,13 @@ fn write_status(
     let mut event = None;
     if let Some(Verdict { succeeded, reason, message }) = verdict {
         set(if *succeeded { "SuccessCriteriaMet" } else { "FailureTarget" }, "True", reason, message);
-        if tally.is_settled && *succeeded {
+        if tally.is_all_counted && *succeeded {
             set("Complete", "True", reason, message);
             // The clock of a new leader may be behind, and the API server refuses an end before the start.
             let start = old.start_time().unwrap_or(now);
             status["completionTime"] = now.max(start).rfc3339().into();
             event = Some(notice(job.object, "Completed", "Job completed"));
-        } else if tally.is_settled {
+        } else if tally.is_all_counted {
             set("Failed", "True", reason, message);
             event = Some(warning(job.object, verdict::event_reason(reason), message.clone()));
         }

@@ -31,14 +31,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1000);
 /// The longest back-off of a key that has other work besides its refused actions.
 const BUSY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The name of one reconcile's actions until they are settled.
+/// The name of one reconcile's actions until they are finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkId(pub u64);
 
 /// The actions of one reconcile.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Work {
-    /// To be given back to [`Manager::settled`].
+    /// To be given back to [`Manager::finished`].
     pub id: WorkId,
     /// The controller's name: the user is `system:controller:<name>`.
     pub controller: &'static str,
@@ -66,7 +66,7 @@ pub struct Manager {
     pods: PodIndex,
     queue: Queue,
     in_flight: BTreeMap<WorkId, InFlight>,
-    /// Keys whose actions are not settled, and whether they changed meanwhile.
+    /// Keys whose actions are not finished, and whether they changed meanwhile.
     busy: BTreeMap<Slot, bool>,
     /// The refusals of each key, until it has nothing left to do.
     refusals: BTreeMap<Slot, Refusals>,
@@ -75,7 +75,7 @@ pub struct Manager {
     next_id: u64,
     /// Objects that a watch (its place in `watches`) panicked on: the watch is asked about them again.
     unheard: Queue,
-    /// Events about panics and refusals, which go out with the next work. They settle nothing.
+    /// Events about panics and refusals, which go out with the next work. No key waits for them.
     faults: Vec<Work>,
     /// The latest time that the manager was told.
     now: Instant,
@@ -191,7 +191,7 @@ impl Manager {
     }
 
     /// The actions of `id` came to these results, in their order. An id of before a [`Self::resync`] of another leader is ignored.
-    pub fn settled(&mut self, now: Now, id: WorkId, results: Vec<ActionResult>) {
+    pub fn finished(&mut self, now: Now, id: WorkId, results: Vec<ActionResult>) {
         self.now = now.mono;
         let Some(InFlight { slot, attempts, cut }) = self.in_flight.remove(&id) else { return };
         let changed = self.busy.remove(&slot).unwrap_or(false);

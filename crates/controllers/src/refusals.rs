@@ -68,7 +68,7 @@ pub struct Refusals {
     last: Vec<Failure>,
     /// The stored objects whose last write met a lasting refusal.
     objects: BTreeMap<ObjectKey, Refused>,
-    /// How many lists of actions have settled.
+    /// How many lists of actions have finished.
     rounds: u64,
 }
 

@@ -259,7 +259,7 @@ impl World {
         while let Some((index, action)) = execution.next_ready() {
             execution.answered(index, self.act(&action));
         }
-        assert!(execution.is_settled());
+        assert!(execution.is_finished());
         execution.into_results()
     }
 
@@ -480,7 +480,7 @@ impl Harness {
 
     /// Runs until nothing is due now.
     #[track_caller]
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn run_until_idle(&mut self) {
         for _ in 0..20_000 {
             self.observe();
             if self.manager.next_wakeup().is_none_or(|at| at > self.world.now.mono) {
@@ -494,7 +494,7 @@ impl Harness {
         panic!("no end in sight:\n{}", self.world.log);
     }
 
-    /// Carries a work out and settles it. A read finds no metrics.
+    /// Carries a work out and reports its results. A read finds no metrics.
     pub(crate) fn execute(&mut self, work: Work) {
         self.works += 1;
         let results = self.world.execute(work.actions);
@@ -507,20 +507,20 @@ impl Harness {
             );
         }
         self.observe();
-        self.manager.settled(self.world.now, work.id, results);
+        self.manager.finished(self.world.now, work.id, results);
     }
 
     /// Lets time pass, stopping at every timer.
     #[track_caller]
     pub(crate) fn advance(&mut self, duration: Duration) {
         let end = self.world.now.after(duration);
-        self.settle();
+        self.run_until_idle();
         while let Some(at) = self.manager.next_wakeup().filter(|at| *at <= end.mono) {
             self.world.now = self.world.now.after(at.saturating_since(self.world.now.mono));
-            self.settle();
+            self.run_until_idle();
         }
         self.world.now = end;
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Applies the lines of a fixture at once, and lets the controllers react.

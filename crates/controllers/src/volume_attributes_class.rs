@@ -59,10 +59,10 @@ mod tests {
             "pvc/data spec.volumeAttributesClassName=gold",
         );
         h.apply(&format!("vac/gold going=true metadata.finalizers=[{FINALIZER:?}]"));
-        h.settle();
+        h.run_until_idle();
         assert_eq!(h.world.names(&VOLUME_ATTRIBUTES_CLASSES), ["gold"]);
         h.world.remove("pvc/data");
-        h.settle();
+        h.run_until_idle();
         assert!(h.world.names(&VOLUME_ATTRIBUTES_CLASSES).is_empty());
     }
 }

@@ -328,7 +328,7 @@ impl Leader {
     fn advance(&mut self, id: u64, now: Now) {
         while let Some(flight) = self.flights.get_mut(&id) {
             let Some((index, action)) = flight.execution.next_ready() else {
-                if flight.execution.is_settled() {
+                if flight.execution.is_finished() {
                     self.land(id, now);
                 }
                 return;
@@ -394,7 +394,7 @@ impl Leader {
         let Some(flight) = self.flights.remove(&id) else { return };
         let results = flight.execution.into_results();
         match flight.origin {
-            Origin::Controller(work) => self.manager.settled(now, work, results),
+            Origin::Controller(work) => self.manager.finished(now, work, results),
             Origin::Scheduler(scheduled) => self.land_decision(*scheduled, results, flight.begun, now),
             Origin::Bootstrap(missing) => {
                 for status in results.into_iter().flatten().filter_map(Result::err) {
@@ -411,7 +411,7 @@ impl Leader {
         let failure =
             |((verb, target), result): (_, ActionResult)| Some(Failure { verb, target, status: result?.err()? });
         let failures: Vec<Failure> = attempts.into_iter().zip(results).filter_map(failure).collect();
-        self.scheduler.settled(now, decision.pod(), failures.is_empty());
+        self.scheduler.finished(now, decision.pod(), failures.is_empty());
         for (event, revision) in events {
             // A Normal Event reports a binding or a deletion, which must have happened.
             if event.event_type == EventType::Warning || failures.iter().all(|failure| failure.target != event.pod) {

@@ -20,7 +20,7 @@ const VARIABLE_BYTES: usize = 32;
 pub(crate) struct Environment {
     pairs: Vec<(String, String)>,
     /// The index of each name in `pairs`.
-    places: BTreeMap<String, usize>,
+    indexes: BTreeMap<String, usize>,
     budget: Budget,
 }
 
@@ -31,7 +31,7 @@ impl Environment {
         let links = downward.pod.spec().enable_service_links().unwrap_or(true);
         let budget = Budget::of_container(downward.pod.containers().count());
         let services = service_variables(objects, links.then_some(namespace), &budget)?;
-        let mut environment = Self { pairs: Vec::new(), places: BTreeMap::new(), budget };
+        let mut environment = Self { pairs: Vec::new(), indexes: BTreeMap::new(), budget };
         environment.add_sources(container, objects, namespace)?;
         // `$(NAME)` in a value refers to a variable defined earlier: in `envFrom`, above it in `env`, or by a Service.
         for variable in container.env() {
@@ -57,7 +57,7 @@ impl Environment {
 
     /// The value of a variable.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
-        self.places.get(name).map(|place| self.pairs[*place].1.as_str())
+        self.indexes.get(name).map(|place| self.pairs[*index].1.as_str())
     }
 
     /// Expands `$(NAME)` in a text, as in `command` and `args`.
@@ -85,10 +85,10 @@ impl Environment {
     }
 
     fn set(&mut self, name: &str, value: String) {
-        if let Some(place) = self.places.get(name) {
-            self.pairs[*place].1 = value;
+        if let Some(index) = self.indexes.get(name) {
+            self.pairs[*index].1 = value;
         } else {
-            self.places.insert(name.into(), self.pairs.len());
+            self.indexes.insert(name.into(), self.pairs.len());
             self.pairs.push((name.into(), value));
         }
     }

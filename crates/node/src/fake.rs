@@ -4,7 +4,7 @@
 //! ready. Init containers end at once, and other finite ones after a second, or as their pod's annotations say. It is pure: a command gives
 //! the events that it leads to, each after a delay.
 
-mod pretence;
+mod annotations;
 mod resume;
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use coracle_runtime::{
 
 use crate::pod_spec::ANNOTATIONS;
 
-use pretence::Load;
+use annotations::Load;
 
 /// How containers of an image behave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,8 +118,10 @@ struct Container {
 
 impl Container {
     fn new(spec: &ContainerSpec, now: Now) -> Result<Self, String> {
-        let (pretends, load) =
-            (Box::new(pretence::script(spec.course, &spec.pod.annotations)?), pretence::load(&spec.pod.annotations)?);
+        let (pretends, load) = (
+            Box::new(annotations::script(spec.course, &spec.pod.annotations)?),
+            annotations::load(&spec.pod.annotations)?,
+        );
         let (image, env) = (spec.image.clone(), spec.env.clone());
         let load = load.map(|load| (load, now));
         Ok(Self { image, env, pretends, load, used_nanos: 0, started: None, ran_before: Duration::ZERO, exit: None })
@@ -180,14 +182,14 @@ impl FakeRuntime {
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
         // Most pods say nothing, and need not be read for that.
         let Some(uid) = &pod.metadata().uid else { return };
-        let names_usage = || std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(pretence::USAGE));
+        let names_usage = || std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(annotations::USAGE));
         if !self.has_load(uid).is_some_and(|has_load| has_load || names_usage()) {
             return;
         }
         let value = pod.fields(ANNOTATIONS);
         let pairs = Pod(&value).metadata().annotations().entries();
         let annotations = pairs.map(|(name, value)| (name.into(), value.into())).collect();
-        let Ok(load) = pretence::load(&annotations) else { return };
+        let Ok(load) = annotations::load(&annotations) else { return };
         self.has_had_load |= load.is_some();
         for (_, container) in self.containers.iter_mut().filter(|(id, _)| id.pod == *uid) {
             if container.load.map(|(load, _)| load) != load {

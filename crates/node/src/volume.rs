@@ -45,7 +45,7 @@ pub(crate) fn contents(
         downward,
         mode: DEFAULT_MODE,
         contents: Vec::new(),
-        places: BTreeMap::new(),
+        indexes: BTreeMap::new(),
         budget,
     };
     if let Some(source) = volume.empty_dir().present() {
@@ -110,7 +110,7 @@ struct Files<'a> {
     mode: i64,
     contents: Vec<VolumeFile>,
     /// The index of each path in `contents`.
-    places: BTreeMap<String, usize>,
+    indexes: BTreeMap<String, usize>,
     budget: &'a Budget,
 }
 
@@ -193,10 +193,10 @@ impl Files<'_> {
         let mode = mode.unwrap_or(self.mode) as u32;
         self.budget.spend(budget::levels(path)? * ENTRY_BYTES + contents.len())?;
         let file = VolumeFile { path: path.into(), contents, mode };
-        if let Some(place) = self.places.get(path) {
-            self.contents[*place] = file;
+        if let Some(index) = self.indexes.get(path) {
+            self.contents[*index] = file;
         } else {
-            self.places.insert(path.into(), self.contents.len());
+            self.indexes.insert(path.into(), self.contents.len());
             self.contents.push(file);
         }
         Ok(())

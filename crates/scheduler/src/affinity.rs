@@ -9,16 +9,16 @@ use crate::filter::{matches_node_affinity, tolerates_node};
 use crate::pod_info::PodInfo;
 use crate::terms::{PodTerm, Spread};
 
-/// Sums by topology key and value: all nodes with this label are one place. A sum of zero has no entry.
+/// Sums by topology key and value: all nodes with this label are one domain. A sum of zero has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Places(BTreeMap<String, BTreeMap<String, i64>>);
+pub(crate) struct Domains(BTreeMap<String, BTreeMap<String, i64>>);
 
-impl Places {
+impl Domains {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The sum over the places that a node belongs to.
+    /// The sum over the domains that a node belongs to.
     pub(crate) fn at(&self, node: &Node) -> i64 {
         self.0.iter().filter_map(|(key, sums)| sums.get(node.spec.labels.get(key)?)).sum()
     }
@@ -41,34 +41,34 @@ fn adjust<K: Ord + Clone>(sums: &mut BTreeMap<K, i64>, key: &K, amount: i64) {
     }
 }
 
-/// How many pods that a constraint selects each place of its topology has.
+/// How many pods that a constraint selects each domain of its topology has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SpreadCounts {
     pub(crate) counts: BTreeMap<String, i64>,
-    /// How many places have each count.
-    places: BTreeMap<i64, i64>,
+    /// How many domains have each count.
+    domains: BTreeMap<i64, i64>,
 }
 
 impl SpreadCounts {
     fn of(cluster: &ClusterView, pod: &PodInfo, constraint: &Spread) -> Self {
-        let (mut counts, mut places) = (BTreeMap::<String, i64>::new(), BTreeMap::new());
+        let (mut counts, mut domains) = (BTreeMap::<String, i64>::new(), BTreeMap::new());
         for node in cluster.nodes() {
             let Some(value) = domain(pod, constraint, node) else { continue };
             let selected = node.pods.values().filter(|other| selects(pod, constraint, other));
             *counts.entry(value.clone()).or_insert(0) += selected.count() as i64;
         }
         for count in counts.values() {
-            adjust(&mut places, count, 1);
+            adjust(&mut domains, count, 1);
         }
-        Self { counts, places }
+        Self { counts, domains }
     }
 
-    /// The least that any place has; zero while there are fewer places than there must be.
+    /// The least that any domain has; zero while there are fewer domains than there must be.
     pub(crate) fn least(&self, constraint: &Spread) -> i64 {
         if self.counts.len() < constraint.min_domains {
             return 0;
         }
-        self.places.first_key_value().map_or(0, |(count, _)| *count)
+        self.domains.first_key_value().map_or(0, |(count, _)| *count)
     }
 }
 
@@ -77,23 +77,23 @@ impl SpreadCounts {
 pub(crate) struct Surroundings {
     /// For each of the pod's constraints, in order.
     pub(crate) spread: Vec<SpreadCounts>,
-    /// Places that pods with required anti-affinity to this one keep it out of.
-    pub(crate) repelled_by_others: Places,
-    /// Places with pods that this one keeps away from.
-    pub(crate) repelled: Places,
-    /// For each of the pod's required terms, the places with a pod that matches.
-    pub(crate) attracted: Vec<Places>,
+    /// Domains that pods with required anti-affinity to this one keep it out of.
+    pub(crate) repelled_by_others: Domains,
+    /// Domains with pods that this one keeps away from.
+    pub(crate) repelled: Domains,
+    /// For each of the pod's required terms, the domains with a pod that matches.
+    pub(crate) attracted: Vec<Domains>,
     /// The pod matches all its own required terms.
     attracts_itself: bool,
-    /// How much each place is preferred.
-    pub(crate) preferred: Places,
+    /// How much each domain is preferred.
+    pub(crate) preferred: Domains,
 }
 
 impl Surroundings {
     pub(crate) fn of(cluster: &ClusterView, pod: &PodInfo) -> Self {
         let mut surroundings = Self {
             spread: pod.spread.iter().map(|constraint| SpreadCounts::of(cluster, pod, constraint)).collect(),
-            attracted: vec![Places::default(); pod.affinity.len()],
+            attracted: vec![Domains::default(); pod.affinity.len()],
             attracts_itself: pod.affinity.iter().all(|term| means(cluster, term, pod)),
             ..Self::default()
         };
@@ -111,7 +111,7 @@ impl Surroundings {
 
     /// No other pod matches, and the pod itself does: the first of a group that keeps together.
     pub(crate) fn is_first_of_group(&self) -> bool {
-        self.attracts_itself && self.attracted.iter().all(Places::is_empty)
+        self.attracts_itself && self.attracted.iter().all(Domains::is_empty)
     }
 
     /// Counts another pod that came to a node (`sign` is 1) or left it (-1).
@@ -122,9 +122,9 @@ impl Surroundings {
                 && let Some(value) = domain(pod, constraint, node)
                 && let Some(count) = spread.counts.get_mut(value)
             {
-                adjust(&mut spread.places, count, -1);
+                adjust(&mut spread.domains, count, -1);
                 *count += sign;
-                adjust(&mut spread.places, count, 1);
+                adjust(&mut spread.domains, count, 1);
             }
         }
     }
@@ -134,9 +134,9 @@ impl Surroundings {
         for term in pod.anti_affinity.iter().filter(|term| means(cluster, term, other)) {
             self.repelled.count(term, node, sign);
         }
-        for (term, places) in pod.affinity.iter().zip(&mut self.attracted) {
+        for (term, domains) in pod.affinity.iter().zip(&mut self.attracted) {
             if means(cluster, term, other) {
-                places.count(term, node, sign);
+                domains.count(term, node, sign);
             }
         }
         for (weight, term) in pod.preferred_pods.iter().filter(|(_, term)| means(cluster, term, other)) {
@@ -157,7 +157,7 @@ fn means(cluster: &ClusterView, term: &PodTerm, pod: &PodInfo) -> bool {
     term.matches(&pod.key.namespace, |name| cluster.namespace_labels(name), &pod.labels)
 }
 
-/// The place of a node in a constraint's topology; `None` where the constraint ignores the node.
+/// The domain of a node in a constraint's topology; `None` where the constraint ignores the node.
 fn domain<'a>(pod: &PodInfo, constraint: &Spread, node: &'a Node) -> Option<&'a String> {
     let counted = (!constraint.honors_affinity || matches_node_affinity(pod, node))
         && (!constraint.honors_taints || tolerates_node(pod, node));

@@ -11,7 +11,7 @@ use coracle_store::NameKey;
 use crate::affinity::Surroundings;
 use crate::pod_info::{PodInfo, PodKey};
 use crate::resources::Resources;
-use crate::score::default_places;
+use crate::score::default_domains;
 use crate::terms::Labels;
 
 /// For how many templates the surroundings are kept. Each placement adjusts all of them.
@@ -26,8 +26,8 @@ const FIELDS: Fields = Fields::Only(&[
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeSpec {
     pub(crate) labels: Labels,
-    /// Its place in each topology of the default spread.
-    pub(crate) places: [Option<NameKey>; 2],
+    /// Its domain in each topology of the default spread.
+    pub(crate) domains: [Option<NameKey>; 2],
     pub(crate) taints: Vec<Taint>,
     pub(crate) unschedulable: bool,
     /// Whether the node declares the restart action `RestartAllContainers`.
@@ -42,7 +42,7 @@ impl NodeSpec {
         let (spec, allocatable) = (typed::Node(node).spec(), typed::Node(node).status().allocatable());
         Self {
             labels: object.metadata().labels.clone(),
-            places: default_places(&object.metadata().labels),
+            domains: default_domains(&object.metadata().labels),
             taints: spec.taints().collect(),
             unschedulable: spec.unschedulable(),
             restarts_all: coracle_api::pod::is_declared(node, coracle_api::pod::FEATURE_RESTART_ALL),
@@ -154,7 +154,7 @@ impl ClusterView {
         self.followed = followed;
     }
 
-    /// Notes a changed node or namespace, after which terms may mean other places and pods.
+    /// Notes a changed node or namespace, after which terms may mean other domains and pods.
     fn reshaped(&mut self) {
         self.version += 1;
         self.followed.clear();

@@ -18,7 +18,7 @@ pub struct Victim {
     pub uid: Uid,
 }
 
-/// A decision about a pod. Each must be answered with [`crate::Scheduler::settled`].
+/// A decision about a pod. Each must be answered with [`crate::Scheduler::finished`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Bind it. Until that is refused, the scheduler counts it as placed.

@@ -109,8 +109,8 @@ fn breaks_spread(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Re
 
 fn breaks_pod_affinity(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
     let labels = &node.spec.labels;
-    for (term, places) in pod.affinity.iter().zip(&around.attracted) {
-        let has_company = places.at(node) > 0 || around.is_first_of_group();
+    for (term, domains) in pod.affinity.iter().zip(&around.attracted) {
+        let has_company = domains.at(node) > 0 || around.is_first_of_group();
         if !has_company || !labels.contains_key(&term.topology_key) {
             return Some(Refusal::for_good(reasons::AFFINITY));
         }

@@ -16,7 +16,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 const ASIDE_MAX: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum State {
     Ready,
     Resting,
     Aside,
@@ -34,7 +34,7 @@ struct Entry {
     failures: u32,
     /// When its back-off ends.
     rested_at: Instant,
-    place: Place,
+    state: State,
 }
 
 /// The queue; it holds every pod that has no node, each once.
@@ -57,12 +57,12 @@ impl Queue {
             None => {
                 let order = self.next_order;
                 self.next_order += 1;
-                let entry = Entry { priority, order, failures: 0, rested_at: now, place: Place::Aside };
+                let entry = Entry { priority, order, failures: 0, rested_at: now, state: State::Aside };
                 self.entries.insert(PodKey::of(key), entry);
                 self.wake(key, now);
             }
             Some(entry) => {
-                if entry.place == Place::Ready {
+                if entry.state == State::Ready {
                     self.ready.remove(&(Reverse(entry.priority), entry.order));
                     entry.priority = priority;
                     self.ready.insert((Reverse(priority), entry.order), key.clone());
@@ -91,7 +91,7 @@ impl Queue {
         let (_, key) = self.ready.pop_first()?;
         self.waiting_for_pods.remove(&key);
         if let Some(entry) = self.entries.get_mut(&PodKey::of(&key)) {
-            entry.place = Place::Deciding { changed: false };
+            entry.state = State::Deciding { changed: false };
             self.wakeable.insert(key.clone());
         }
         Some(key)
@@ -100,10 +100,10 @@ impl Queue {
     /// A pod that was taken could not be placed: it is put aside, unless something changed since, and rests before it is tried again.
     pub(crate) fn put_aside(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
-        let changed = entry.place == Place::Deciding { changed: true };
+        let changed = entry.state == State::Deciding { changed: true };
         entry.failures += 1;
         entry.rested_at = now + backoff(entry.failures);
-        entry.place = Place::Aside;
+        entry.state = State::Aside;
         self.timers.set(key.clone(), now + ASIDE_MAX);
         self.wakeable.insert(key.clone());
         if changed {
@@ -116,15 +116,15 @@ impl Queue {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
         entry.failures += 1;
         entry.rested_at = now + backoff(entry.failures);
-        entry.place = Place::Aside;
+        entry.state = State::Aside;
         self.wake(key, now);
     }
 
     /// A pod that was taken waits for its claims, at most until a time. That is no failure, so it has no back-off.
     pub(crate) fn hold(&mut self, key: &ObjectKey, until: Instant, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
-        let Place::Deciding { changed } = entry.place else { return };
-        entry.place = Place::Aside;
+        let State::Deciding { changed } = entry.state else { return };
+        entry.state = State::Aside;
         self.timers.set(key.clone(), if changed { now } else { until });
         self.wakeable.insert(key.clone());
     }
@@ -154,20 +154,20 @@ impl Queue {
 
     pub(crate) fn wake(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
-        match entry.place {
-            Place::Ready | Place::Resting => {}
-            Place::Deciding { .. } => entry.place = Place::Deciding { changed: true },
-            Place::Aside if entry.rested_at > now => {
-                entry.place = Place::Resting;
+        match entry.state {
+            State::Ready | State::Resting => {}
+            State::Deciding { .. } => entry.state = State::Deciding { changed: true },
+            State::Aside if entry.rested_at > now => {
+                entry.state = State::Resting;
                 self.timers.set(key.clone(), entry.rested_at);
             }
-            Place::Aside => self.make_ready(key),
+            State::Aside => self.make_ready(key),
         }
     }
 
     fn make_ready(&mut self, key: &ObjectKey) {
         if let Some(entry) = self.entries.get_mut(&PodKey::of(key)) {
-            entry.place = Place::Ready;
+            entry.state = State::Ready;
             self.timers.remove(key);
             self.ready.insert((Reverse(entry.priority), entry.order), key.clone());
         }

@@ -128,9 +128,9 @@ impl Scheduler {
     }
 
     /// A decision on a pod was carried out, or refused.
-    pub fn settled(&mut self, now: Now, pod: &ObjectKey, ok: bool) {
+    pub fn finished(&mut self, now: Now, pod: &ObjectKey, ok: bool) {
         self.now = now.mono;
-        self.reservation_settled(pod, ok);
+        self.reservation_finished(pod, ok);
         if ok {
             // It stays assumed until the bound pod is observed: changes from before its binding may still come.
             if self.assumed.contains_key(pod) {

@@ -84,7 +84,7 @@ fn preference(pod: &PodInfo, node: &Node) -> i64 {
     matching.map(|(weight, _)| weight).sum()
 }
 
-/// How many pods that the constraints select are where this node is; places with many nodes weigh more.
+/// How many pods that the constraints select are where this node is; domains with many nodes weigh more.
 fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
     let soft = pod.spread.iter().zip(&around.spread).filter(|(constraint, _)| !constraint.required);
     let parts = soft.map(|(constraint, counts)| {
@@ -96,17 +96,17 @@ fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
     parts.sum()
 }
 
-/// The weight of one pod in a topology with this many places.
-fn weight_of(places: usize) -> f64 {
-    ((places + 2) as f64).ln()
+/// The weight of one pod in a topology with this many domains.
+fn weight_of(domains: usize) -> f64 {
+    ((domains + 2) as f64).ln()
 }
 
 fn weigh(count: i64, weight: f64, max_skew: i64) -> i64 {
     (count as f64 * weight).round() as i64 + max_skew - 1
 }
 
-/// The place of a node with these labels in each default topology.
-pub(crate) fn default_places(labels: &Labels) -> [Option<NameKey>; 2] {
+/// The domain of a node with these labels in each default topology.
+pub(crate) fn default_domains(labels: &Labels) -> [Option<NameKey>; 2] {
     DEFAULT_TOPOLOGIES.map(|(topology, _)| labels.get(topology).map(|value| NameKey::copied(value)))
 }
 
@@ -118,14 +118,14 @@ fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
         let mut members: Vec<(&NameKey, usize)> = nodes
             .iter()
             .enumerate()
-            .filter_map(|(at, node)| Some((node.spec.places[topology].as_ref()?, at)))
+            .filter_map(|(at, node)| Some((node.spec.domains[topology].as_ref()?, at)))
             .collect();
         members.sort_unstable();
-        let places: Vec<_> = members.chunk_by(|a, b| a.0 == b.0).collect();
-        let weight = weight_of(places.len());
-        for place in places {
-            let score = weigh(place.iter().map(|(_, at)| here(nodes[*at])).sum(), weight, max_skew);
-            for (_, at) in place {
+        let domains: Vec<_> = members.chunk_by(|a, b| a.0 == b.0).collect();
+        let weight = weight_of(domains.len());
+        for domain in domains {
+            let score = weigh(domain.iter().map(|(_, at)| here(nodes[*at])).sum(), weight, max_skew);
+            for (_, at) in domain {
                 sums[*at] += score;
             }
         }

@@ -1,4 +1,4 @@
-//! Which nodes a DaemonSet's template fits, and how a pod is tied to its node.
+//! Which nodes a DaemonSet's template fits, and how a pod is pinned to its node.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use crate::workload::share;
 
 /// `maxSurge` and `maxUnavailable` as numbers of pods. A percentage rounds up for the first and down for the second.
 /// Without surge, at least one pod may be unavailable.
-pub(super) fn fenceposts(deployment: &Value, replicas: i64) -> (i64, i64) {
+pub(super) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, i64) {
     if recreates(deployment) {
         return (0, 0);
     }
@@ -112,6 +112,6 @@ mod tests {
     fn a_surge_of_any_percentage_is_a_count_of_replicas() {
         let rolling = serde_json::json!({"maxSurge": format!("{}%", i64::MAX), "maxUnavailable": 0});
         let deployment = serde_json::json!({"spec": {"strategy": {"rollingUpdate": rolling}}});
-        assert_eq!(super::fenceposts(&deployment, 2), (i32::MAX.into(), 0));
+        assert_eq!(super::surge_and_unavailable(&deployment, 2), (i32::MAX.into(), 0));
     }
 }

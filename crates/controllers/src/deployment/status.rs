@@ -96,12 +96,12 @@ impl Rollout<'_> {
         let (counts, before) = (self.counts(), Counts::reported(Workload(self.value).status()));
         let stored = condition(&self.conditions, PROGRESSING).json().clone();
         let (current, reason) = (Condition(&stored), Condition(&stored).reason());
-        let settled = counts.replicas == counts.updated && reason == NEW_SET_AVAILABLE;
+        let was_complete = counts.replicas == counts.updated && reason == NEW_SET_AVAILABLE;
 
         let last_progress = current.last_update_time();
         let overdue = last_progress.is_some_and(|last| now >= last + deadline);
         let subject = self.subject();
-        if !settled && reason != CREATE_ERROR {
+        if !was_complete && reason != CREATE_ERROR {
             if self.has_arrived() {
                 self.set_condition(
                     PROGRESSING,

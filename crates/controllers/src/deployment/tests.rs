@@ -31,7 +31,7 @@ fn run_to_the_end(h: &mut Harness) {
 #[test]
 fn a_new_deployment_gets_its_pods_and_says_that_it_is_available() {
     let mut h = harness("deployment/web replicas=3 spec.progressDeadlineSeconds=600");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(sizes(&h), [3]);
     assert_eq!(
         h.world.conditions("deployment/web"),
@@ -86,7 +86,7 @@ fn undo_takes_the_earlier_set_again_with_a_new_revision() {
 #[test]
 fn a_stalled_rollout_is_reported_at_its_deadline_and_not_before() {
     let mut h = harness("deployment/web replicas=1 spec.progressDeadlineSeconds=600");
-    h.settle();
+    h.run_until_idle();
     h.advance(Duration::from_secs(599));
     assert!(h.world.conditions("deployment/web").ends_with("Progressing=True ReplicaSetUpdated"));
     h.advance(Duration::from_secs(1));

@@ -160,7 +160,7 @@ fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
         "pod/p150 label=app:db",
     ] {
         run(&mut old, "service/web", &mut world);
-        assert!(old.settled.contains_key(&key));
+        assert!(old.unchanged.contains_key(&key));
         world.apply_line(line);
         let (view, mut new) = (world.view(), EndpointSliceController::new(old.rng.clone()));
         let context = Context {

@@ -40,7 +40,7 @@ fn a_large_service_writes_many_changes_at_once() {
     let pods: Vec<String> = (0..200).map(|n| format!("pod/p{n} label=app:web ip=10.42.0.{n}")).collect();
     let fixture = format!("service/web\n{}", pods.join("\n"));
     let mut h = crate::testing::Harness::new(vec![Box::new(EndpointsController)], &fixture);
-    h.settle();
+    h.run_until_idle();
     for n in 0..5 {
         h.change(&format!("pod/p{n} ready=true"));
     }

@@ -20,10 +20,10 @@ fn harness() -> Harness {
 #[test]
 fn dependents_follow_an_owner_that_is_gone() {
     let mut h = harness();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.log, "");
     h.world.delete(&key_of("deployment/web"), Some("Background")).unwrap();
-    h.settle();
+    h.run_until_idle();
     assert!(h.world.names(&REPLICA_SETS).is_empty());
     assert_eq!(h.world.names(&PODS), ["other"]);
 }
@@ -32,7 +32,7 @@ fn dependents_follow_an_owner_that_is_gone() {
 fn a_foreground_deletion_takes_the_leaves_first() {
     let mut h = harness();
     h.world.delete(&key_of("deployment/web"), Some("Foreground")).unwrap();
-    h.settle();
+    h.run_until_idle();
     expect![[r#"
         delete ReplicaSet/web-1
         delete Pod/web-a
@@ -48,7 +48,7 @@ fn a_foreground_deletion_takes_the_leaves_first() {
 fn an_orphaning_deletion_leaves_the_dependents_without_owner() {
     let mut h = harness();
     h.world.delete(&key_of("deployment/web"), Some("Orphan")).unwrap();
-    h.settle();
+    h.run_until_idle();
     assert!(h.world.view().object(&key_of("deployment/web")).is_none());
     assert_eq!(h.world.names(&REPLICA_SETS), ["web-1"]);
     assert_eq!(h.world.field("rs/web-1", "metadata.ownerReferences"), "null");
@@ -94,7 +94,7 @@ fn circle(size: usize) -> Harness {
         let reference = json!([{"apiVersion": "v1", "kind": "Pod", "name": format!("p{owner}"), "uid": format!("uid-{owner}"), "blockOwnerDeletion": true}]);
         h.apply(&format!("pod/p{n} metadata.ownerReferences={reference}"));
     }
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.names(&PODS).len(), size);
     h
 }
@@ -104,7 +104,7 @@ fn objects_that_own_each_other_in_a_circle_go_when_one_is_deleted_in_the_foregro
     for size in [1, 2, 3, 5] {
         let mut h = circle(size);
         h.world.delete(&key_of("pod/p1"), Some("Foreground")).unwrap();
-        h.settle();
+        h.run_until_idle();
         assert_eq!(h.world.names(&PODS), [] as [&str; 0], "a circle of {size}:\n{}", h.world.log);
     }
 }
@@ -115,7 +115,7 @@ fn objects_that_own_each_other_in_a_circle_go_when_all_are_deleted_in_the_foregr
     for name in ["pod/p1", "pod/p2", "pod/p3"] {
         h.world.delete(&key_of(name), Some("Foreground")).unwrap();
     }
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.names(&PODS), [] as [&str; 0], "{}", h.world.log);
 }
 
@@ -181,7 +181,7 @@ fn a_dependent_follows_a_deleted_owner_whose_definition_went_with_it() {
     }
     h.world.remove("widget/a");
     h.world.remove("crd/widgets.example.com");
-    h.settle();
+    h.run_until_idle();
     assert!(h.world.names(&PERSISTENT_VOLUME_CLAIMS).is_empty());
     assert_eq!(h.world.names(&CLUSTER_ROLES), ["role"]);
 }

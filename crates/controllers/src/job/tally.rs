@@ -73,7 +73,7 @@ pub(super) struct Tally<'a> {
     /// The message of a `FailJob` rule that a pod matches.
     pub(super) fatal: Option<String>,
     /// Whether every pod has ended and is counted.
-    pub(super) is_settled: bool,
+    pub(super) is_all_counted: bool,
 }
 
 pub(super) fn is_indexed(spec: JobSpec<'_>) -> bool {
@@ -109,7 +109,7 @@ impl<'a> Tally<'a> {
             failed: Counter::of(status.failed(), status.uncounted_terminated_pods().failed(), &uids),
             completed_indexes: stored(status.completed_indexes()),
             failed_indexes: stored(status.failed_indexes().unwrap_or_default()),
-            is_settled: uids.is_empty() && pods.iter().all(|entry| entry.pod.is_terminal()),
+            is_all_counted: uids.is_empty() && pods.iter().all(|entry| entry.pod.is_terminal()),
             ..Self::default()
         };
         let (mut completed, mut failures) = (Vec::new(), Vec::new());

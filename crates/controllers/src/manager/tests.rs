@@ -51,14 +51,14 @@ fn touch(manager: &mut Manager, world: &mut World, line: &str) {
 }
 
 #[test]
-fn a_key_is_left_alone_until_its_actions_are_settled() {
+fn a_key_is_left_alone_until_its_actions_are_finished() {
     let (mut manager, mut world) = manager(1, Duration::ZERO, "cm/a");
     let view = world.view();
     let works = manager.next(&view, world.now, 10);
     assert_eq!(works.len(), 1);
     touch(&mut manager, &mut world, "cm/a data.x=1");
     assert!(manager.next(&world.view(), world.now, 10).is_empty());
-    manager.settled(world.now, works[0].id, vec![Some(Ok(()))]);
+    manager.finished(world.now, works[0].id, vec![Some(Ok(()))]);
     assert_eq!(manager.next(&world.view(), world.now, 10).len(), 1);
 }
 
@@ -70,7 +70,7 @@ fn a_budget_and_a_hundred_actions_bound_a_step() {
     assert_eq!(manager.next_wakeup(), Some(Instant::ZERO));
     // The manager queues the key again for the actions that it cut off.
     manager.next(&world.view(), world.now, 10);
-    manager.settled(world.now, works[0].id, vec![Some(Ok(())); 100]);
+    manager.finished(world.now, works[0].id, vec![Some(Ok(())); 100]);
     assert_eq!(manager.next(&world.view(), world.now, 10).len(), 1);
 }
 
@@ -80,16 +80,16 @@ fn failures_wait_longer_and_longer_and_a_success_forgets_them() {
     let conflict = || Some(Err(Status::conflict(&CONFIG_MAPS, "a", "changed")));
     for wait in [5, 10, 20] {
         let works = manager.next(&world.view(), world.now, 10);
-        manager.settled(world.now, works[0].id, vec![conflict()]);
+        manager.finished(world.now, works[0].id, vec![conflict()]);
         assert!(manager.next(&world.view(), world.now, 10).is_empty());
         world.now = world.now.after(Duration::from_millis(wait));
         assert_eq!(manager.next_wakeup(), Some(world.now.mono));
     }
     let works = manager.next(&world.view(), world.now, 10);
-    manager.settled(world.now, works[0].id, vec![Some(Ok(()))]);
+    manager.finished(world.now, works[0].id, vec![Some(Ok(()))]);
     touch(&mut manager, &mut world, "cm/a data.x=1");
     let works = manager.next(&world.view(), world.now, 10);
-    manager.settled(world.now, works[0].id, vec![conflict()]);
+    manager.finished(world.now, works[0].id, vec![conflict()]);
     assert_eq!(manager.next_wakeup(), Some(world.now.mono + Duration::from_millis(5)));
 }
 
@@ -138,7 +138,7 @@ fn fragile(fixture: &str) -> Harness {
 #[test]
 fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_the_others_go_on() {
     let mut h = fragile("cm/a data.reconcile=panics\ncm/b");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.field("cm/b", "data.done"), "yes");
     let told =
         |h: &Harness| h.world.log.matches("event ConfigMap/a Warning ControllerPanicked fragile has a fault").count();
@@ -148,7 +148,7 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
     assert_eq!(told(&h), 4);
     assert_eq!(h.manager.next_wakeup(), Some(h.world.now.mono + Duration::from_millis(40)));
     h.apply("cm/a data.reconcile=works");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.field("cm/a", "data.done"), "yes");
     assert_eq!(h.manager.next_wakeup(), None);
 }
@@ -156,7 +156,7 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
 #[test]
 fn a_watch_that_panics_on_an_object_is_asked_again_and_misses_nothing() {
     let mut h = fragile("cm/a data.watch=panics\ncm/b");
-    h.settle();
+    h.run_until_idle();
     assert_eq!((h.world.field("cm/a", "data.done"), h.world.field("cm/b", "data.done")), ("null".into(), "yes".into()));
     assert!(h.world.log.contains("event ConfigMap/a Warning ControllerPanicked fragile has a fault"));
     // The manager does not observe this change, and finds it by retrying the watch.

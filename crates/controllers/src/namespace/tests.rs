@@ -17,12 +17,12 @@ fn a_new_namespace_gets_what_pods_need_and_an_empty_one_goes_at_once() {
     let controllers: Vec<Box<dyn Controller>> =
         vec![Box::new(NamespaceController), Box::new(ServiceAccountController), Box::new(RootCaPublisher::new("PEM"))];
     let mut h = Harness::new(controllers, "namespace/test");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.field("cm/test/kube-root-ca.crt", "data"), r#"{"ca.crt":"PEM"}"#);
     assert!(h.world.view().object(&key_of("sa/test/default")).is_some());
     h.world.delete(&key_of("namespace/test"), None).unwrap();
     let before: Now = h.world.now;
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.now, before);
     assert!(h.world.names(&NAMESPACES).is_empty());
     assert!(h.world.names(&CONFIG_MAPS).is_empty());

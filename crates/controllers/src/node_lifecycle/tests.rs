@@ -26,7 +26,7 @@ fn beat(h: &mut Harness, nodes: &[&str], seconds: u64) {
 #[test]
 fn a_silent_node_is_unknown_after_its_grace_and_not_before() {
     let mut h = harness("node/a Ready=True\nnode/b Ready=True\npod/p node=a ready=true");
-    h.settle();
+    h.run_until_idle();
     beat(&mut h, &["a", "b"], 100);
     assert_eq!(h.world.field("node/a", "status.conditions").matches("Unknown").count(), 0);
     beat(&mut h, &["b"], 40);
@@ -42,7 +42,7 @@ fn a_silent_node_is_unknown_after_its_grace_and_not_before() {
 #[test]
 fn after_the_machine_slept_every_node_gets_a_whole_grace() {
     let mut h = harness("node/a Ready=True\nnode/b Ready=True");
-    h.settle();
+    h.run_until_idle();
     beat(&mut h, &["a", "b"], 40);
     h.world.now = h.world.now.after(Duration::from_hours(1));
     let (view, now) = (h.world.view(), h.world.now);
@@ -57,10 +57,10 @@ fn after_the_machine_slept_every_node_gets_a_whole_grace() {
 #[test]
 fn a_node_that_reports_again_loses_its_taints() {
     let mut h = harness("node/a Ready=False\nnode/b Ready=True");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(taints(&h, "node/a"), "not-ready:NoSchedule not-ready:NoExecute");
     h.apply("node/a Ready=True");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(taints(&h, "node/a"), "");
 }
 
@@ -74,7 +74,7 @@ fn pods_are_not_driven_off_when_no_node_is_left() {
 #[test]
 fn nodes_are_given_up_one_by_one() {
     let mut h = harness("node/a Ready=False\nnode/b Ready=False\nnode/c Ready=True\nnode/d Ready=True");
-    h.settle();
+    h.run_until_idle();
     let evicted =
         |h: &Harness| ["node/a", "node/b"].iter().filter(|node| taints(h, node).contains("NoExecute")).count();
     assert_eq!(evicted(&h), 1);
@@ -86,7 +86,7 @@ fn nodes_are_given_up_one_by_one() {
 fn a_cordoned_node_is_tainted_and_taints_of_others_stay() {
     let mut h =
         harness("node/a Ready=True spec.unschedulable=true spec.taints=[{\"key\":\"mine\",\"effect\":\"NoExecute\"}]");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(taints(&h, "node/a"), "mine:NoExecute unschedulable:NoSchedule");
 }
 
@@ -94,7 +94,7 @@ fn a_cordoned_node_is_tainted_and_taints_of_others_stay() {
 fn a_node_has_its_labels_by_their_old_names_too() {
     let mut h =
         harness("node/a Ready=True label=kubernetes.io/os:linux label=kubernetes.io/arch:arm64\nnode/b Ready=True");
-    h.settle();
+    h.run_until_idle();
     let label = |h: &Harness, node: &str, name: &str| {
         let view = h.world.view();
         view.object(&crate::testing::key_of(node)).unwrap().metadata().labels.get(name).cloned()
@@ -103,19 +103,19 @@ fn a_node_has_its_labels_by_their_old_names_too() {
     assert_eq!(label(&h, "node/a", "beta.kubernetes.io/arch").as_deref(), Some("arm64"));
     assert_eq!(label(&h, "node/b", "beta.kubernetes.io/os"), None);
     h.apply("node/a label=beta.kubernetes.io/os:windows");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(label(&h, "node/a", "beta.kubernetes.io/os").as_deref(), Some("linux"));
 }
 
 #[test]
 fn a_leader_that_was_busy_waits_for_one_more_heartbeat() {
     let mut h = harness("node/a Ready=True\nnode/b Ready=True");
-    h.settle();
+    h.run_until_idle();
     h.world.now = h.world.now.after(Duration::from_secs(70));
-    h.settle();
+    h.run_until_idle();
     h.manager.heartbeat("b", h.world.now);
     h.world.now = h.world.now.after(Duration::from_secs(20));
-    h.settle();
+    h.run_until_idle();
     assert!(h.world.conditions("node/a").contains("Ready=Unknown"));
     assert!(h.world.conditions("node/b").contains("Ready=True"));
 }

@@ -5,7 +5,7 @@ use crate::testing::Harness;
 fn pods_of_a_node_that_is_gone_fail_and_go_after_a_while() {
     let fixture = "node/a\npod/p node=a phase=Running";
     let mut h = Harness::new(vec![Box::new(PodGarbageCollector::default())], fixture);
-    h.settle();
+    h.run_until_idle();
     h.world.remove("node/a");
     h.advance(Duration::from_secs(39));
     assert_eq!(h.world.names(&PODS), ["p"]);

@@ -134,7 +134,7 @@ fn refuse_pods(h: &mut Harness) -> usize {
 #[test]
 fn pods_that_fail_at_once_are_replaced_with_a_back_off() {
     let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=1");
-    h.settle();
+    h.run_until_idle();
     let mut created = Vec::new();
     while h.world.now.mono < Instant::ZERO + Duration::from_secs(100) {
         if refuse_pods(&mut h) > 0 {
@@ -146,7 +146,7 @@ fn pods_that_fail_at_once_are_replaced_with_a_back_off() {
     assert!(h.world.log.contains("Warning BackOff Back-off 64s creating pods: pod web-"), "{}", h.world.log);
     // Another template is tried at once.
     h.apply("rs/web image=v2");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(refuse_pods(&mut h), 1);
 }
 
@@ -156,7 +156,7 @@ fn a_pod_that_fails_after_it_has_run_is_replaced_at_once() {
     for _ in 0..5 {
         h.advance(Duration::from_mins(2));
         assert_eq!(refuse_pods(&mut h), 1);
-        h.settle();
+        h.run_until_idle();
     }
     assert_eq!(h.world.names(&PODS).len(), 6);
 }
@@ -176,7 +176,7 @@ fn a_pod_that_is_not_available_yet_goes_before_one_that_is() {
     // Alone on its node, and ready for a moment: by the other rules one of the two neighbours would go.
     h.apply("pod/web-2 ready=true");
     h.apply("rs/web replicas=2");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.names(&PODS), ["web-0", "web-1"]);
 }
 
@@ -216,7 +216,7 @@ fn the_status_follows_while_full_batches_are_created() {
 #[test]
 fn a_name_that_is_taken_is_drawn_again() {
     let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=1\npod/web-wsj4b");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.names(&PODS), ["web-425vg", "web-wsj4b"]);
     assert!(!h.world.log.contains("create Pod/web-wsj4b"));
 }

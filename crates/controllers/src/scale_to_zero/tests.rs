@@ -20,7 +20,7 @@ fn answer(h: &mut Harness, response: &Response) {
     let [work] = h.manager.next(&h.world.view(), h.world.now, 64).try_into().unwrap();
     assert_eq!(work.actions[0].verb(), Verb::Get);
     h.manager.answered(work.id, 0, response);
-    h.manager.settled(h.world.now, work.id, vec![Some(Ok(()))]);
+    h.manager.finished(h.world.now, work.id, vec![Some(Ok(()))]);
     h.advance(Duration::ZERO);
 }
 

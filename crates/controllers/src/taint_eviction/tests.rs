@@ -8,7 +8,7 @@ const TAINT: &str = r#"spec.taints=[{"key":"k","effect":"NoExecute","timeAdded":
 fn harness(tolerations: &str) -> Harness {
     let fixture = format!("node/a\npod/p node=a spec.tolerations={tolerations}");
     let mut h = Harness::new(vec![Box::new(TaintEvictionController::default())], &fixture);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.world.log, "");
     h.apply(&format!("node/a {TAINT}"));
     h
@@ -17,7 +17,7 @@ fn harness(tolerations: &str) -> Harness {
 #[test]
 fn a_pod_without_a_toleration_goes_at_once() {
     let mut h = harness("[]");
-    h.settle();
+    h.run_until_idle();
     assert!(h.world.names(&PODS).is_empty());
     assert!(h.world.log.contains("Normal TaintManagerEviction Marking for deletion Pod default/p"));
     assert!(h.world.log.contains("conditions=DisruptionTarget:True"));

@@ -62,18 +62,18 @@ struct Touched {
     /// The pods to advance.
     waiting: BTreeSet<Uid>,
     /// The pods whose requests may differ from the ledger.
-    unsettled: BTreeSet<Uid>,
+    to_recount: BTreeSet<Uid>,
 }
 
 impl Touched {
     fn insert(&mut self, uid: Uid) {
-        self.unsettled.insert(uid.clone());
+        self.to_recount.insert(uid.clone());
         self.waiting.insert(uid);
     }
 
     /// Brings the ledger up to date.
-    fn settle(&mut self, workers: &BTreeMap<Uid, Box<PodWorker>>, ledger: &mut admission::Ledger) {
-        while let Some(uid) = self.unsettled.pop_first() {
+    fn update_ledger(&mut self, workers: &BTreeMap<Uid, Box<PodWorker>>, ledger: &mut admission::Ledger) {
+        while let Some(uid) = self.to_recount.pop_first() {
             match workers.get(&uid).filter(|worker| worker.counts()) {
                 Some(worker) => ledger.add(worker.pod()),
                 None => ledger.remove(&uid),
@@ -256,7 +256,7 @@ impl Pods {
         for (uid, pod) in arrived {
             let mut worker = PodWorker::new(pod, None, existing, context);
             if worker.is_new() {
-                self.touched.settle(&self.workers, &mut self.ledger);
+                self.touched.update_ledger(&self.workers, &mut self.ledger);
                 let shared = &*context.shared;
                 let checked = admission::check_pressure(worker.pod(), &shared.pressure)
                     .and_then(|()| admission::check(worker.pod(), &self.ledger, &shared.config, &shared.node_labels));
@@ -405,7 +405,7 @@ impl Pods {
                 self.deferred.retain(|other| *other != uid);
                 self.try_resize(uid.clone(), context);
             }
-            self.touched.unsettled.insert(uid.clone());
+            self.touched.to_recount.insert(uid.clone());
             let Some(worker) = self.workers.get_mut(&uid) else { continue };
             worker.advance(context);
             if worker.is_over() {
@@ -431,7 +431,7 @@ impl Pods {
         if self.deferred.is_empty() {
             return;
         }
-        self.touched.settle(&self.workers, &mut self.ledger);
+        self.touched.update_ledger(&self.workers, &mut self.ledger);
         if std::mem::take(&mut self.ledger.has_freed) {
             for uid in std::mem::take(&mut self.deferred) {
                 self.touched.insert(uid.clone());
@@ -441,7 +441,7 @@ impl Pods {
     }
 
     fn try_resize(&mut self, uid: Uid, context: &mut Context<'_>) {
-        self.touched.settle(&self.workers, &mut self.ledger);
+        self.touched.update_ledger(&self.workers, &mut self.ledger);
         if self.workers.get_mut(&uid).is_some_and(|worker| !worker.allocate(&mut self.ledger, context)) {
             let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec().priority());
             let place = self.deferred.partition_point(|other| priority(other) >= priority(&uid));

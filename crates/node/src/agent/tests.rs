@@ -5,11 +5,11 @@ mod agent_restart;
 mod bounds;
 mod containers;
 mod ending;
+mod fake_annotations;
 mod harness;
 mod images;
 mod order_and_probes;
 mod pressure;
-mod pretence;
 mod readiness;
 mod refusals;
 mod resizing;
@@ -29,7 +29,7 @@ use harness::{Harness, pod, secs};
 fn a_pod_runs_and_says_so() {
     let mut h = Harness::new();
     h.apply(pod("web"));
-    h.settle();
+    h.run_until_idle();
     h.check_status(
         "web",
         expect![[r#"
@@ -117,10 +117,10 @@ fn a_pod_runs_and_says_so() {
 #[test]
 fn the_node_is_registered_and_becomes_ready_once_everything_is_known() {
     let mut h = Harness::unsynced();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.node_ready(), "False");
     h.synced();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.node_ready(), "True");
     let writes = h.node_writes();
     h.advance(secs(3600));
@@ -131,12 +131,12 @@ fn the_node_is_registered_and_becomes_ready_once_everything_is_known() {
 #[test]
 fn a_node_that_was_called_unknown_or_was_deleted_speaks_up() {
     let mut h = Harness::new();
-    h.settle();
+    h.run_until_idle();
     h.node_condition("Ready", "Unknown");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.node_ready(), "True");
     h.delete_node();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.node_ready(), "True");
 }
 
@@ -219,7 +219,7 @@ fn ten_minutes_of_running_forgive_a_crash_loop() {
 #[test]
 fn what_could_not_be_reported_comes_together_in_one_report() {
     let mut h = Harness::new();
-    h.settle();
+    h.run_until_idle();
     h.connected(false);
     h.script("img", Script::exits(secs(1), 0));
     let mut pod = pod("job");

@@ -7,7 +7,7 @@ use coracle_api::Object;
 use coracle_base::Now;
 use coracle_runtime::{ContainerId, RuntimeEvent};
 
-use super::{Container, FakeRuntime, Script, pretence};
+use super::{Container, FakeRuntime, Script, annotations};
 use crate::NodeConfig;
 use crate::container::from_status;
 use crate::pod_spec::PodView;
@@ -20,14 +20,14 @@ impl FakeRuntime {
         let mut events = Vec::new();
         let Some(pod) = PodView::new(Arc::clone(pod)).filter(|pod| !pod.is_terminal()) else { return events };
         let annotations = pod.told_metadata(&config.name).annotations;
-        let load = pretence::load(&annotations).ok().flatten().map(|load| (load, now));
+        let load = annotations::load(&annotations).ok().flatten().map(|load| (load, now));
         self.has_had_load |= load.is_some();
         for (role, spec) in pod.containers() {
             let Some(known) = from_status(pod.status(), spec.name(), config) else { continue };
             let (Some(instance), Some(since)) = (known.instance, known.running_since) else { continue };
             let id = ContainerId { pod: pod.uid.clone(), container: known.name, instance };
             let ran = now.wall.saturating_since(since);
-            let pretends = pretence::script(role.course(pod.restart_policy()), &annotations);
+            let pretends = annotations::script(role.course(pod.restart_policy()), &annotations);
             let container = Container {
                 image: spec.image().into(),
                 env: Vec::new(),

@@ -223,8 +223,8 @@ impl PodWorker {
             return;
         }
         let Some((_, sent)) = self.report.in_flight.take_if(|(sent, _)| *sent == id) else { return };
-        let settled = response.is_success() || response.status == 404 || response.status == 409;
-        if !settled {
+        let is_final = response.is_success() || response.status == 404 || response.status == 409;
+        if !is_final {
             tracing::warn!(pod = %self.pod.key, status = response.status, "the API server refused a report");
             self.report.due = Some(context.now.mono + self.report.backoff.next_wait());
             return;

@@ -43,7 +43,7 @@ impl Scheduler {
     }
 
     /// The writes of a pod's reservation are done, or refused.
-    pub(super) fn reservation_settled(&mut self, pod: &ObjectKey, ok: bool) {
+    pub(super) fn reservation_finished(&mut self, pod: &ObjectKey, ok: bool) {
         let Some(reservation) = self.reserved.get_mut(pod) else { return };
         reservation.writing.clear();
         if ok {

@@ -107,7 +107,7 @@ impl Cluster {
             Decision::Bind { pod, node, .. } => {
                 value["spec"]["nodeName"] = node.as_str().into();
                 self.put(pod, &value);
-                self.scheduler.settled(self.now, pod, true);
+                self.scheduler.finished(self.now, pod, true);
                 format!("{} -> {node}", pod.name)
             }
             Decision::Reserve { .. } => panic!("no pod here has a claim"),
@@ -116,7 +116,7 @@ impl Cluster {
                     value["status"] = coracle_api::patch::merge_patch(&value["status"], &patch["status"]).unwrap();
                     self.put(pod, &value);
                 }
-                self.scheduler.settled(self.now, pod, true);
+                self.scheduler.finished(self.now, pod, true);
                 match nominated {
                     Some(node) => {
                         let names: Vec<&str> = victims.iter().map(|victim| &*victim.pod.name).collect();
@@ -403,7 +403,7 @@ fn a_refused_binding_gives_the_room_back_and_is_tried_again() {
     c.cpu("p", "4", json!({}));
     let view = c.store.view();
     assert_eq!(c.scheduler.schedule(&view, c.now, &mut c.rng, 10).len(), 1);
-    c.scheduler.settled(c.now, &pod_key("p"), false);
+    c.scheduler.finished(c.now, &pod_key("p"), false);
     assert_eq!(c.schedule(), [] as [&str; 0]);
     c.now = c.now.after(Duration::from_secs(1));
     assert_eq!(c.scheduler.next_wakeup(), Some(c.now.mono));

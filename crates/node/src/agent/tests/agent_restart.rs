@@ -14,14 +14,14 @@ fn lost_containers_start_again_after_a_restart_without_a_wait() {
     h.apply(pod("web"));
     h.advance(secs(100));
     h.restart();
-    h.settle();
+    h.run_until_idle();
     h.check_state("web", "c", expect![[r#"
         state={"running":{"startedAt":"2026-11-22T10:01:40Z"}} lastState={"terminated":{"containerID":"wasmtime://uid-web/c/0","exitCode":137,"finishedAt":"2026-11-22T10:01:40Z","message":"The container could not be located after the node restarted","reason":"ContainerStatusUnknown","startedAt":"2026-11-22T10:00:00Z"}} restarts=1
     "#]]);
     assert_eq!(h.status("web")["podIP"], "10.42.0.128");
     assert_eq!(h.node_ready(), "True");
     h.restart_without_checkpoint();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("web")["containerStatuses"][0]["restartCount"], 2);
     assert_eq!(h.running(), 1);
 }
@@ -51,14 +51,14 @@ fn a_node_without_an_api_server_runs_what_it_ran() {
     h.apply(pod);
     h.advance(secs(10));
     h.restart_without_api();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 0, "the API server may want something else");
     h.advance(secs(5));
     assert_eq!(h.running(), 1);
     assert_eq!(h.env("c"), ["mode=fast"]);
     h.forget("web");
     h.tell_everything();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 0);
     assert_eq!(h.node_ready(), "True");
 }
@@ -71,10 +71,10 @@ fn a_pod_that_went_while_nobody_told_the_agent_stops_when_everything_is_told_aga
     h.advance(secs(10));
     h.forget("web");
     h.synced();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 2, "nothing was told");
     h.tell_everything();
-    h.settle();
+    h.run_until_idle();
     assert_eq!((h.running(), h.node_ready().as_str()), (1, "True"));
     assert_eq!(h.last_phase("api"), "Running");
 }
@@ -146,10 +146,10 @@ fn more_pods_than_a_step_takes_all_run() {
     for number in 0..100 {
         h.apply(pod(&format!("web-{number}")));
     }
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 100);
     h.restart();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 100);
 }
 
@@ -167,10 +167,10 @@ fn the_runtimes_own_ids_are_told_and_outlast_the_agent() {
     let told = (json!("wasmtime://own-1"), json!("wasmtime://own-0"));
     assert_eq!(ids(&h), told);
     h.restart();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(ids(&h), (json!("wasmtime://own-2"), json!("wasmtime://own-1")), "the one that was lost is the last");
     h.restart_without_checkpoint();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(ids(&h), (json!("wasmtime://own-3"), json!("wasmtime://own-2")));
 }
 
@@ -205,7 +205,7 @@ fn a_container_that_must_not_restart_runs_at_most_once_whenever_the_power_goes()
         for inputs in 0..40 {
             let mut h = Harness::new();
             h.script("img", Script::exits(Duration::ZERO, 0));
-            h.settle();
+            h.run_until_idle();
             let mut job = job("job");
             job["spec"]["initContainers"] = init.clone();
             h.connected(reports);
@@ -233,7 +233,7 @@ fn a_start_waits_for_a_disk_that_fails_and_the_pod_says_why() {
         state={"waiting":{"message":"the node cannot record the container's start on its disk, and tries again: no space left on device","reason":"CreateContainerError"}} lastState={} restarts=0
     "#]]);
     h.delete("deleted", 30);
-    h.settle();
+    h.run_until_idle();
     assert!(!h.has("deleted"));
     h.disk_refusal = None;
     h.advance(secs(1));
@@ -246,7 +246,7 @@ fn starts_at_the_same_time_share_a_checkpoint() {
     h.advance(secs(10));
     let before = h.checkpoints;
     (0..50).for_each(|number| h.apply(job(&format!("job-{number}"))));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 50);
     assert!(h.checkpoints - before < 10, "{} checkpoints", h.checkpoints - before);
 }

@@ -12,7 +12,7 @@ fn node_with(change: impl FnOnce(&mut Value)) -> Harness {
     let mut pod = pod("web");
     change(&mut pod["spec"]);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     h
 }
 
@@ -65,7 +65,7 @@ fn an_idle_pod_keeps_no_decoded_spec() {
     let mut h = node_with(|_| ());
     h.apply(pod("other"));
     assert!(h.holds_decoded_spec());
-    h.settle();
+    h.run_until_idle();
     h.advance(secs(30));
     assert_eq!(h.running(), 2);
     assert!(!h.holds_decoded_spec());

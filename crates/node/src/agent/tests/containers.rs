@@ -12,7 +12,7 @@ fn an_image_that_cannot_be_pulled_backs_off() {
     let mut h = Harness::new();
     h.script("img", Script::pull_error("no such image; import it with: coracle image import img FILE"));
     h.apply(pod("web"));
-    h.settle();
+    h.run_until_idle();
     h.check_state("web", "c", expect![[r#"
         state={"waiting":{"message":"no such image; import it with: coracle image import img FILE","reason":"ErrImagePull"}} lastState={} restarts=0
     "#]]);
@@ -57,7 +57,7 @@ fn a_container_that_cannot_be_created_or_started_says_why() {
     let mut h = Harness::new();
     h.script("img", Script { start: Some(ContainerError::Create("not a Wasm module".into())), ..Script::runs() });
     h.apply(pod("create"));
-    h.settle();
+    h.run_until_idle();
     h.check_state(
         "create",
         "c",
@@ -69,7 +69,7 @@ fn a_container_that_cannot_be_created_or_started_says_why() {
     let mut run = pod("run");
     run["spec"]["containers"][0]["image"] = json!("other");
     h.apply(run);
-    h.settle();
+    h.run_until_idle();
     h.check_state("run", "c", expect![[r#"
         state={"waiting":{"message":"unknown import: env::f","reason":"RunContainerError"}} lastState={"terminated":{"containerID":"wasmtime://uid-run/c/1","exitCode":128,"finishedAt":"2026-11-22T10:00:00Z","message":"unknown import: env::f","reason":"StartError","startedAt":"2026-11-22T10:00:00Z"}} restarts=1
     "#]]);
@@ -86,17 +86,17 @@ fn a_missing_config_map_key_holds_a_container_until_it_is_there() {
     pod["spec"]["containers"][0]["env"] =
         json!([{"name": "MODE", "valueFrom": {"configMapKeyRef": {"name": "settings", "key": "mode"}}}]);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     h.check_state("web", "c", expect![[r#"
         state={"waiting":{"message":"configmap \"settings\" not found","reason":"CreateContainerConfigError"}} lastState={} restarts=0
     "#]]);
     h.config_map("settings", json!({"other": "x"}));
-    h.settle();
+    h.run_until_idle();
     h.check_state("web", "c", expect![[r#"
         state={"waiting":{"message":"couldn't find key mode in ConfigMap default/settings","reason":"CreateContainerConfigError"}} lastState={} restarts=0
     "#]]);
     h.config_map("settings", json!({"mode": "fast"}));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("web")["phase"], "Running");
     assert_eq!(h.env("c"), ["MODE=fast"]);
 }
@@ -120,7 +120,7 @@ fn the_environment_is_resolved_in_order() {
     container["args"] = json!(["--listen=$(IP)", "$$(IP)"]);
     container["resources"] = json!({"limits": {"cpu": "500m"}});
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     let env = h.env("c");
     assert_eq!(
         env,
@@ -145,7 +145,7 @@ fn a_volume_follows_its_config_map() {
     let mut pod = pod("web");
     pod["spec"]["volumes"] = json!([{"name": "conf", "configMap": {"name": "settings"}}]);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("web")["phase"], "Pending");
     h.check_event(
         "FailedMount",
@@ -154,10 +154,10 @@ fn a_volume_follows_its_config_map() {
     "#]],
     );
     h.config_map("settings", json!({"mode": "slow"}));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("web")["phase"], "Running");
     h.config_map("settings", json!({"mode": "fast"}));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.volume("conf"), ["mode=fast"]);
     assert_eq!(h.starts(), 1);
 }
@@ -191,7 +191,7 @@ fn the_api_access_volume_has_the_certificate_and_the_namespace_and_no_token() {
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": {"fieldPath": "metadata.namespace"}}]}}]}}]);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.volume("kube-api-access-x"), ["ca.crt=PEM", "namespace=default"]);
 }
 
@@ -200,11 +200,11 @@ fn a_new_image_replaces_the_container() {
     let mut h = Harness::new();
     let mut pod = pod("web");
     h.apply(pod.clone());
-    h.settle();
+    h.run_until_idle();
     pod["metadata"]["generation"] = json!(2);
     pod["spec"]["containers"][0]["image"] = json!("img2");
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("web")["containerStatuses"][0]["image"], "img2");
     assert_eq!(h.status("web")["containerStatuses"][0]["restartCount"], 1);
     h.check_event(
@@ -244,7 +244,7 @@ fn an_update_of_a_volume_that_the_runtime_refuses_leaves_the_containers_running(
     pod["spec"]["volumes"] = json!([{"name": "conf", "configMap": {"name": "settings"}}]);
     h.config_map("settings", json!({"mode": "slow"}));
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     h.volume_refusal(Some("no space left on device"));
     h.config_map("settings", json!({"mode": "fast"}));
     h.advance(secs(15));
@@ -270,7 +270,7 @@ fn an_ephemeral_container_runs_once_beside_the_others_and_decides_nothing_of_its
     web["spec"]["ephemeralContainers"] = json!([{"name": "debugger", "image": "tool", "stdin": true, "tty": true,
         "targetContainerName": "c"}]);
     h.apply(web);
-    h.settle();
+    h.run_until_idle();
     let state = |h: &Harness| h.status("web")["ephemeralContainerStatuses"][0]["state"].clone();
     assert!(state(&h)["running"].is_object(), "{}", h.status("web"));
     assert_eq!(h.condition("web", "Ready"), "True");
@@ -297,12 +297,12 @@ fn files_of_the_downward_api_follow_the_pods_labels_and_annotations() {
         {"name": "own", "downwardAPI": {"items": items("labels")}},
         {"name": "all", "projected": {"sources": [{"downwardAPI": {"items": items("annotations")}}]}}]);
     h.apply(pod.clone());
-    h.settle();
+    h.run_until_idle();
     assert_eq!((h.volume("own"), h.volume("all")), (vec!["labels=app=\"web\"".into()], vec!["annotations=".into()]));
     pod["metadata"]["labels"]["tier"] = json!("front");
     pod["metadata"]["annotations"] = json!({"team": "shop"});
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.volume("own"), ["labels=app=\"web\"\ntier=\"front\""]);
     assert_eq!(h.volume("all"), ["annotations=team=\"shop\""]);
     assert_eq!(h.starts(), 1);
@@ -319,7 +319,7 @@ fn a_sub_path_that_names_what_has_no_value_or_leads_elsewhere_holds_the_containe
             json!([{"name": "NAME", "value": "web-0"}, {"name": "UP", "value": "../x"}, {"name": "NONE"}]);
         container["volumeMounts"] = json!([{"name": "data", "mountPath": "/data", "subPathExpr": expression}]);
         h.apply(pod);
-        h.settle();
+        h.run_until_idle();
         let waiting = h.status("web")["containerStatuses"][0]["state"]["waiting"].clone();
         assert!(waiting.is_null() || waiting["reason"] == "CreateContainerConfigError", "{waiting}");
         waiting["message"].as_str().unwrap_or("runs").to_owned()

@@ -49,7 +49,7 @@ fn a_container_that_does_not_end_in_time_is_killed() {
     let mut h = Harness::new();
     h.script("img", Script { stop_after: None, ..Script::runs() });
     h.apply(pod("web"));
-    h.settle();
+    h.run_until_idle();
     h.delete("web", 30);
     h.advance(secs(20));
     h.delete("web", 1);
@@ -71,9 +71,9 @@ fn a_pre_stop_command_that_cannot_run_is_told_and_does_not_hold_the_end() {
     let mut pod = pod("web");
     pod["spec"]["containers"][0]["lifecycle"] = json!({"preStop": {"exec": {"command": ["bye"]}}});
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     h.delete("web", 30);
-    h.settle();
+    h.run_until_idle();
     assert!(!h.has("web"));
     h.check_event(
         "FailedPreStopHook",
@@ -101,7 +101,7 @@ fn addresses_are_freed_when_a_pod_is_gone() {
     for name in ["a", "b", "c", "d"] {
         h.apply(pod(name));
     }
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("d")["phase"], "Pending");
     h.check_event(
         "FailedCreatePodSandBox",

@@ -179,7 +179,7 @@ impl Harness {
     pub(super) fn reports_root(&mut self, pod: &str, bytes: u64) {
         let used = StorageUse { volumes: BTreeMap::new(), containers: BTreeMap::from([("c".to_owned(), bytes)]) };
         self.step(Input::Runtime(RuntimeEvent::StorageMeasured { pod: format!("uid-{pod}").as_str().into(), used }));
-        self.settle();
+        self.run_until_idle();
     }
 
     /// The program of a pod's container says whether it is ready.
@@ -398,8 +398,8 @@ impl Harness {
     // Time.
 
     /// Lets everything happen that happens now.
-    pub(super) fn settle(&mut self) {
-        assert!((0..STEPS_MAX).any(|_| !self.turn()), "the agent does not settle");
+    pub(super) fn run_until_idle(&mut self) {
+        assert!((0..STEPS_MAX).any(|_| !self.turn()), "the agent never becomes idle");
     }
 
     /// Gives the agent one input that is due; whether there was one.
@@ -439,14 +439,14 @@ impl Harness {
     pub(super) fn advance(&mut self, duration: Duration) {
         let end = self.now.after(duration);
         loop {
-            self.settle();
+            self.run_until_idle();
             let event = self.pending.keys().next().map(|(instant, _)| *instant);
             let next = [event, self.agent.next_wakeup()].into_iter().flatten().min();
             let Some(next) = next.filter(|next| *next <= end.mono) else { break };
             self.now = self.now.after(next.saturating_since(self.now.mono));
         }
         self.now = end;
-        self.settle();
+        self.run_until_idle();
     }
 
     fn due_event(&mut self) -> Option<RuntimeEvent> {

@@ -312,7 +312,7 @@ fn all_containers_of_a_pod_with_init_containers_wait_for_it_to_initialize() {
     let mut pod = pod("web");
     pod["spec"]["initContainers"] = json!([{"name": "one", "image": "init"}]);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     let status = h.status("web");
     for list in ["initContainerStatuses", "containerStatuses"] {
         assert_eq!(status[list][0]["state"], json!({"waiting": {"reason": "PodInitializing"}}), "{list}");

@@ -10,7 +10,7 @@ const MIB: u64 = 1 << 20;
 
 /// Measures a signal once a second. Its capacity is 1,000 Mi.
 fn measure(h: &mut Harness, signal: Signal, available: u64, seconds: u64) {
-    h.settle();
+    h.run_until_idle();
     for _ in 0..seconds {
         h.step(Input::Measured([(signal, Supply { capacity: 1_000 * MIB, available })].into()));
         h.advance(secs(1));
@@ -28,7 +28,7 @@ fn run(h: &mut Harness, name: &'static str, used: u64, request: Option<&str>, sp
     }
     h.used.insert(name, used * MIB);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
 }
 
 fn pressure(h: &Harness) -> Vec<&str> {

@@ -120,7 +120,7 @@ fn a_changed_status_wakes_the_agent_only_if_it_contradicts_the_node() {
     h.pod_condition("p", "example.com/seen", "True");
     assert!(!h.is_due());
     h.pod_condition("p", "Ready", "False");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.condition("p", "Ready"), "True");
 }
 
@@ -133,7 +133,7 @@ fn a_running_pod_turns_ready_when_its_readiness_gate_opens() {
     h.advance(secs(2));
     assert!(h.readiness().is_empty());
     h.pod_condition("p", "example.com/gate", "True");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.readiness()[0], "+2s p True");
 }
 
@@ -148,6 +148,6 @@ fn after_an_outage_the_node_is_ready_as_soon_as_one_of_its_pods_is() {
     h.connected(true);
     assert!(!h.is_node_ready());
     h.pod_condition("p", "Ready", "False");
-    h.settle();
+    h.run_until_idle();
     assert!(h.is_node_ready());
 }

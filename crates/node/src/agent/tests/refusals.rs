@@ -37,7 +37,7 @@ fn a_pod_waits_for_a_runtime_that_the_node_has() {
         pod["spec"]["runtimeClassName"] = json!(class);
         h.apply(pod);
     }
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("light")["phase"], "Running");
     assert_eq!(h.status("other")["phase"], "Pending");
     h.check_event("FailedCreatePodSandBox", expect![[r#"
@@ -58,7 +58,7 @@ fn a_pod_bound_by_hand_fails_where_there_is_no_room() {
         pod
     };
     h.apply(sized("first", "600m"));
-    h.settle();
+    h.run_until_idle();
     h.apply(sized("second", "500m"));
     h.advance(secs(1));
     h.check_status("second", expect![[r#"
@@ -79,13 +79,13 @@ fn a_pod_bound_by_hand_fails_where_there_is_no_room() {
     );
     assert_eq!(h.status("first")["phase"], "Running");
     h.delete("first", 0);
-    h.settle();
+    h.run_until_idle();
     h.apply(sized("third", "500m"));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("third")["phase"], "Running");
     assert_eq!(h.status("second")["phase"], "Failed");
     h.delete("second", 30);
-    h.settle();
+    h.run_until_idle();
     assert!(!h.has("second"), "a refused pod can be deleted");
 }
 
@@ -97,7 +97,7 @@ fn a_node_takes_pods_that_ask_for_devices_which_it_does_not_manage() {
         pod["spec"]["containers"][0]["resources"] = json!({"requests": {resource: "1"}});
         h.apply(pod);
     }
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("gpu")["phase"], "Running");
     assert_eq!((&h.status("pages")["phase"], &h.status("own")["phase"]), (&json!("Failed"), &json!("Failed")));
 }
@@ -116,7 +116,7 @@ fn a_pod_bound_by_hand_fails_where_its_selector_does_not_lead() {
     let mut windows = pod("windows");
     windows["spec"]["os"] = json!({"name": "windows"});
     h.apply(windows);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.status("affinity")["phase"], "Running");
     assert_eq!(h.status("selector")["reason"], "NodeAffinity");
     assert_eq!(
@@ -132,7 +132,7 @@ fn a_running_pod_is_not_asked_again_when_the_agent_restarts() {
     let mut large = pod("web");
     large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "900m"}});
     h.apply(large);
-    h.settle();
+    h.run_until_idle();
     h.restart_without_checkpoint();
     h.advance(secs(1));
     assert_eq!(h.status("web")["phase"], "Running");

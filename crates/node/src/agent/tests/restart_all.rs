@@ -70,6 +70,6 @@ fn a_pod_that_waits_for_its_restart_can_be_deleted() {
     let mut node = watched(88);
     node.advance(secs(21));
     node.delete("p", 30);
-    node.settle();
+    node.run_until_idle();
     assert!(!node.has("p"));
 }

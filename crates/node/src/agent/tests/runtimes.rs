@@ -41,7 +41,7 @@ fn webassembly_beside_a_container_of_processes_is_a_guest_in_its_sandbox() {
     let mut h = Harness::with_containers();
     h.script("proxy", Script::of_processes());
     h.apply(pod_of("web", &["app", "proxy", "late"]));
-    h.settle();
+    h.run_until_idle();
     assert_eq!((h.sandbox().runtime, h.last_phase("web")), (RuntimeKind::Container, "Running"));
     let status = h.status("web");
     assert_eq!(status["podIP"], "10.42.0.2", "its address is one of the bridge");
@@ -83,7 +83,7 @@ fn a_runtime_class_says_what_runs_a_pod_and_which_half_of_the_range_it_is_in() {
     web["spec"]["runtimeClassName"] = json!("containers");
     web["spec"]["containers"][0]["tty"] = json!(true);
     h.apply(web);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.sandbox().runtime, RuntimeKind::Container);
     assert_eq!(h.status("web")["podIP"], "10.42.0.2");
     assert_eq!(h.last_phase("web"), "Running");
@@ -97,7 +97,7 @@ fn an_annotation_asks_for_wasm_whatever_the_image() {
     let mut web = pod("web");
     web["metadata"]["annotations"] = json!({"module.wasm.image/variant": "compat-smart"});
     h.apply(web);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.sandbox().runtime, RuntimeKind::Wasm);
 }
 
@@ -110,7 +110,7 @@ fn a_pod_on_the_hosts_network_has_its_address_and_takes_none() {
         pod["spec"]["runtimeClassName"] = json!("containers");
         pod["spec"]["hostNetwork"] = json!(name == "one");
         h.apply(pod);
-        h.settle();
+        h.run_until_idle();
     }
     assert_eq!(h.status("one")["podIP"], "127.0.0.1");
     assert_eq!(h.status("two")["podIP"], "10.42.0.2");

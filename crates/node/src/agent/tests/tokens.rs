@@ -17,7 +17,7 @@ fn pod_with_token(seconds: i64) -> Value {
 fn a_token_is_there_before_the_container_and_is_renewed_in_good_time() {
     let mut h = Harness::with_tokens();
     h.apply(pod_with_token(1000));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 1);
     assert_eq!(h.volume("access"), ["token=token 1 of web for 1000 s"]);
     h.advance(secs(799));
@@ -49,7 +49,7 @@ fn a_pod_whose_token_is_refused_waits_and_says_why() {
 fn a_token_that_cannot_be_renewed_is_kept() {
     let mut h = Harness::with_tokens();
     h.apply(pod_with_token(1000));
-    h.settle();
+    h.run_until_idle();
     h.token_refusal(Some("not now"));
     h.advance(secs(805));
     assert_eq!(h.volume("access"), ["token=token 1 of web for 1000 s"]);
@@ -74,7 +74,7 @@ fn tokens_and_volumes_are_there_before_a_sandbox_that_takes_its_time() {
     let mut h = Harness::with_tokens();
     h.sandboxes_wait();
     h.apply(pod_with_token(1000));
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.running(), 0);
     assert_eq!(h.volume("access"), ["token=token 1 of web for 1000 s"]);
 }

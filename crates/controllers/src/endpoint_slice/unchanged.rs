@@ -18,15 +18,15 @@ use crate::pod::PodEntry;
 /// One state of a pod.
 type Version = (Revision, Arc<str>);
 
-/// The settled slices of one Service.
+/// The unchanged slices of one Service.
 #[derive(Debug, Default)]
-pub(super) struct Settled {
+pub(super) struct UnchangedSlices {
     service: Revision,
     nodes: Cursor,
     slices: BTreeMap<ObjectKey, (Revision, Vec<Version>)>,
 }
 
-impl Settled {
+impl UnchangedSlices {
     /// Forgets the slices that a change affects, and takes the pods of the others out of `pods`.
     pub(super) fn subtract(&mut self, view: &View, service: &Object, pods: &mut Vec<PodEntry>) {
         let moved = |change: &Change| change.old.as_deref().and_then(zone) != change.new.as_deref().and_then(zone);

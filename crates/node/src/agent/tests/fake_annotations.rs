@@ -26,13 +26,13 @@ fn fake_pods_outlast_their_process_without_a_write_or_an_event_and_end_on_time()
     h.advance(secs(1));
     assert_eq!(h.last_phase("job"), "Succeeded");
     h.pod_condition("web", "Ready", "False");
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.condition("web", "Ready"), "True");
     // The status also holds while the runtime has not confirmed the sandbox.
     let before = h.pod_traffic();
     h.sandboxes_wait();
     h.take_over();
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.pod_traffic(), before);
 }
 
@@ -43,7 +43,7 @@ fn init_containers_end_at_once_and_the_others_stay() {
     pod["spec"]["initContainers"] = json!([
         {"name": "migrate", "image": "m"}, {"name": "proxy", "image": "p", "restartPolicy": "Always"}, {"name": "fill", "image": "f"}]);
     h.apply(pod);
-    h.settle();
+    h.run_until_idle();
     assert_eq!(h.condition("web", "Ready"), "True");
     h.advance(secs(3600));
     assert_eq!(h.starts(), 4);
