@@ -1,4 +1,4 @@
-//! All controllers behind one door: changes in, actions out, and never two reconciles of a key at once.
+//! Runs all controllers: it takes changes and returns actions, and never has two reconciles of one key in flight.
 //!
 //! The engine executes the actions and reports their results to the manager. A lasting refusal gets an Event, and the key is retried.
 //!
@@ -31,14 +31,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1000);
 /// The longest back-off of a key that has other work besides its refused actions.
 const BUSY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The name of one reconcile's actions until they are finished.
+/// The id of one reconcile's actions until they are finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkId(pub u64);
 
 /// The actions of one reconcile.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Work {
-    /// To be given back to [`Manager::finished`].
+    /// The caller passes it to [`Manager::finished`].
     pub id: WorkId,
     /// The controller's name: the user is `system:controller:<name>`.
     pub controller: &'static str,
@@ -82,7 +82,7 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// These controllers, with nothing to do yet: call [`Self::resync`] first.
+    /// A manager of these controllers with an empty queue. Call [`Self::resync`] first.
     pub fn new(controllers: Vec<Box<dyn Controller>>) -> Self {
         let watches = controllers
             .iter()
@@ -190,7 +190,7 @@ impl Manager {
         }
     }
 
-    /// The actions of `id` came to these results, in their order. An id of before a [`Self::resync`] of another leader is ignored.
+    /// Takes the results of the actions of `id`, in their order. The manager ignores an unknown id, such as that of an earlier leader.
     pub fn finished(&mut self, now: Now, id: WorkId, results: Vec<ActionResult>) {
         self.now = now.mono;
         let Some(InFlight { slot, attempts, cut }) = self.in_flight.remove(&id) else { return };
@@ -224,7 +224,7 @@ impl Manager {
         self.queue.add_after_failure(slot, BACKOFF, now.mono);
     }
 
-    /// When [`Self::next`] has something to do: the origin means at once.
+    /// When to call [`Self::next`]; [`Instant::ZERO`] means at once.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if self.is_resyncing() || !self.faults.is_empty() || !self.unreported.is_empty() {
             return Some(Instant::ZERO);
@@ -304,10 +304,10 @@ impl Manager {
     /// Tells of a panic in the log, and by an Event on the object. The text of the panic may quote other objects, so only the log has it.
     fn say_panicked(&mut self, view: &View, index: usize, key: &ObjectKey, panic: &str) {
         let name = self.controllers[index].name();
-        tracing::error!(controller = name, %key, panic, "a controller panicked on an object, and sets it aside");
+        tracing::error!(controller = name, %key, panic, "a controller panicked on an object, and will try again");
         let Some(object) = view.object(key) else { return };
         let message = format!(
-            "{name} has a fault that this object brings out, and sets the object aside; it will try again. \
+            "{name} panicked on this object because of a bug, and will try again. \
              The log of the cluster's leader says more"
         );
 

@@ -20,14 +20,14 @@ const MESSAGE_CHARS_MAX: usize = 512;
 pub struct Failure {
     /// The verb of the failed action.
     pub verb: Verb,
-    /// On which object; without a name where it was to be generated.
+    /// The action's object. Its name is empty if the server was to generate it.
     pub target: ObjectKey,
     /// The answer.
     pub status: Status,
 }
 
 impl Failure {
-    /// Whether the user should hear of it. A concurrent change, a lost leader and a terminating namespace are no news.
+    /// Whether the refusal deserves an Event. A conflict, a lost leader and a terminating namespace do not.
     pub fn is_lasting(&self) -> bool {
         let mut causes = self.status.details.iter().flat_map(|details| &details.causes);
         self.status.reason == Some(Reason::AlreadyExists)

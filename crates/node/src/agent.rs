@@ -29,7 +29,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time between checkpoints, unless a start waits for one. A crash loses at most this much, and the API server has
 /// the lost state.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-/// And for each pod that the last one had, since all of them are written each time: a full node would do little else.
+/// The further wait for each pod of the last checkpoint. A checkpoint holds all pods, so a full node would do little else.
 const CHECKPOINT_INTERVAL_A_POD: Duration = Duration::from_millis(1);
 
 /// The agent of one node.

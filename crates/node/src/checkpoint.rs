@@ -42,7 +42,7 @@ pub struct ContainerCheckpoint {
     pub terminated: Option<Termination>,
     /// How the one before ended.
     pub last_termination: Option<Termination>,
-    /// The image's id, where it was had.
+    /// The image's id; empty until the image is present.
     pub image_id: String,
     /// The crash loop's present wait, in milliseconds, and when it was last charged.
     pub backoff: Option<(u64, Timestamp)>,
@@ -117,7 +117,7 @@ fn read_pod<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Object>, D
     pod_spec::object_of(Value::deserialize(deserializer)?).ok_or_else(|| serde::de::Error::custom("a pod has no uid"))
 }
 
-/// Everything.
+/// The checkpoint of a whole node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The pods that run here.

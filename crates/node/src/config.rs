@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{EvictionThresholds, RuntimeFeature};
 
-/// How much a node has to give.
+/// A node's `status.capacity`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
     /// Thousandths of a core.
@@ -48,7 +48,7 @@ impl RuntimeInfo {
         Self { scheme: "wasmtime".into(), features, handlers }
     }
 
-    /// Docker Engine, which has those of Linux.
+    /// Docker Engine, with the features of Linux containers.
     pub fn docker() -> Self {
         let handlers = Some(["docker", "runc"].map(str::to_owned).into());
         Self { scheme: "docker".into(), features: RuntimeFeature::of_linux(), handlers }
@@ -189,7 +189,7 @@ impl NodeConfig {
         info.map_or("", |info| info.scheme.as_str())
     }
 
-    /// The only runtime, where there is one only.
+    /// The runtime of a node that has exactly one.
     pub(crate) fn only_runtime(&self) -> Option<RuntimeKind> {
         self.runtimes.keys().next().copied().filter(|_| self.runtimes.len() == 1)
     }

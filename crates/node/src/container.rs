@@ -15,12 +15,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::events::EventType;
+use coracle_api::typed::{self, List, VolumeMount};
+use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
     RuntimeCommand, RuntimeKind, Security, Terminal,
 };
-use coracle_api::typed::{self, List, VolumeMount};
-use coracle_base::{Backoff, Instant, Timestamp};
 
 use crate::context::Context;
 use crate::downward::Downward;

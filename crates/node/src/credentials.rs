@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use coracle_runtime::{Login, canonical_image_name};
 use coracle_api::typed::LocalObjectReference;
+use coracle_runtime::{Login, canonical_image_name};
 use serde::Deserialize;
 
 use crate::context::Context;

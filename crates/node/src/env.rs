@@ -57,7 +57,7 @@ impl Environment {
 
     /// The value of a variable.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
-        self.indexes.get(name).map(|place| self.pairs[*index].1.as_str())
+        self.indexes.get(name).map(|index| self.pairs[*index].1.as_str())
     }
 
     /// Expands `$(NAME)` in a text, as in `command` and `args`.

@@ -1,4 +1,4 @@
-//! A runtime as data: it runs nothing, and answers as its scripts say.
+//! A fake runtime: it runs nothing, and answers by a script for each image.
 //!
 //! It is the runtime of fake nodes and of simulations and tests. Without a script images are present, and containers start at once and are
 //! ready. Init containers end at once, and other finite ones after a second, or as their pod's annotations say. It is pure: a command gives
@@ -26,15 +26,15 @@ use annotations::Load;
 /// How containers of an image behave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Script {
-    /// Fetching the image fails so.
+    /// The error of each pull of the image.
     pub pull: Option<ImageError>,
     /// Only this user may fetch the image.
     pub pull_as: Option<String>,
     /// The duration of a pull. Without it the image is already present.
     pub pull_takes: Option<Duration>,
-    /// The image is one for containers of processes.
+    /// Whether the image is for Linux containers, not WebAssembly.
     pub of_processes: bool,
-    /// Creating or starting a container fails so.
+    /// The error of each creation or start of a container.
     pub start: Option<ContainerError>,
     /// When and how the containers exit after their start. Without it they run until they are stopped.
     pub exit: Option<(Duration, Exit)>,
@@ -58,7 +58,7 @@ impl Script {
         Self { exit: Some((after, exit)), ..Self::ready_after(Duration::from_secs(1)) }
     }
 
-    /// Runs for ever, as a container of processes.
+    /// Runs for ever, as a Linux container.
     pub fn of_processes() -> Self {
         Self { of_processes: true, ..Self::runs() }
     }

@@ -28,7 +28,7 @@ pub enum Input {
     /// Begins a full listing by [`Input::Watch`], because the agent may have missed changes. [`Input::Synced`] ends it. The listing
     /// must not be older than earlier inputs. A new agent starts in this state.
     Listing,
-    /// This was everything. Pods that were not among it are gone: those of the checkpoint are cleaned up before the node reports
+    /// Ends a listing. Pods that it lacked are gone: the agent removes those of the checkpoint before the node reports
     /// Ready.
     Synced,
     /// An event of the runtime.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use coracle_api::pod::CONTAINER_LISTS;
 use coracle_api::resources::PODS;
-use coracle_runtime::{Course, PodMetadata};
 use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
+use coracle_runtime::{Course, PodMetadata};
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;

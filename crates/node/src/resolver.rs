@@ -4,8 +4,8 @@
 
 use std::net::IpAddr;
 
-use coracle_runtime::{HostAlias, Resolver};
 use coracle_api::typed;
+use coracle_runtime::{HostAlias, Resolver};
 
 use crate::NodeConfig;
 use crate::pod_spec::PodView;

@@ -2,8 +2,8 @@
 //!
 //! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
 
-use coracle_runtime::{Profile, Security};
 use coracle_api::typed::{self, Container, SELinuxOptions};
+use coracle_runtime::{Profile, Security};
 
 use crate::pod_spec::PodView;
 

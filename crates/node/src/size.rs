@@ -3,8 +3,8 @@
 //! Source: <https://kubernetes.io/docs/tasks/configure-pod-container/assign-pod-level-resources/>.
 
 use coracle_api::Quantity;
-use coracle_runtime::{Limits, SharedLimits};
 use coracle_api::typed::{ResourceList, ResourceRequirements};
+use coracle_runtime::{Limits, SharedLimits};
 
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 //! Texts and order are those of the kubelet's eviction manager. Logs do not count: they have a bound of their own.
 
 use coracle_api::Quantity;
-use coracle_runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
 use coracle_api::typed::Container;
+use coracle_runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
 use serde_json::Value;
 
 use crate::pod_spec::{PodView, Role};

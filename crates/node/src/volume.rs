@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_api::ObjectKey;
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
-use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 use coracle_api::typed::{DownwardAPIVolumeFile, KeySource, List, Volume, VolumeProjection};
+use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 
 use crate::budget::{self, Budget};
 use crate::credentials;

@@ -16,7 +16,7 @@ pub(crate) const AFFINITY: &str = "node(s) didn't match pod affinity rules";
 pub(crate) const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity rules";
 pub(crate) const EXISTING_ANTI_AFFINITY: &str = "node(s) didn't satisfy existing pods anti-affinity rules";
 pub(crate) const NO_NODES: &str = "no nodes available to schedule pods";
-pub(crate) const PANICKED: &str = "the scheduler has a fault that this pod brings out; it will try again, and the log of the cluster's leader says more";
+pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of a bug; it will try again, and the log of the cluster's leader says more";
 pub(crate) const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 pub(crate) const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 

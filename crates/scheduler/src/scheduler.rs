@@ -59,7 +59,7 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// A scheduler that knows of nothing: call [`Self::resync`].
+    /// A scheduler without state. Call [`Self::resync`].
     pub fn new() -> Self {
         Self::default()
     }
@@ -127,7 +127,7 @@ impl Scheduler {
         })
     }
 
-    /// A decision on a pod was carried out, or refused.
+    /// Takes the result of a decision: `ok` says whether the API server accepted its writes.
     pub fn finished(&mut self, now: Now, pod: &ObjectKey, ok: bool) {
         self.now = now.mono;
         self.reservation_finished(pod, ok);
@@ -147,7 +147,7 @@ impl Scheduler {
         }
     }
 
-    /// When [`Self::schedule`] has something to do: the origin means at once.
+    /// When to call [`Self::schedule`]; [`Instant::ZERO`] means at once.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if self.sweep.is_over() { self.queue.next_wakeup() } else { Some(Instant::ZERO) }
     }
@@ -219,7 +219,7 @@ impl Scheduler {
         if !pod.nominated_node.is_empty() {
             self.cluster.nominate(&pod, Some(&pod.nominated_node.as_str().into()));
         }
-        // A pod's own status is written by its decisions: only another wish is worth another look.
+        // A pod's own status is written by its decisions: only another change needs another attempt.
         let wishes = |pod: &PodInfo| PodInfo { nominated_node: String::new(), ..pod.clone() };
         if before.is_none_or(|before| wishes(&before) != wishes(&pod)) {
             self.queue.add(key, pod.priority, self.now);

@@ -26,7 +26,7 @@ pub const KINDS: [&str; 11] = [
 /// A reader follows one or two pieces of advice, not a list.
 const ADVICE_MAX: usize = 2;
 
-/// How an object stands.
+/// The health of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// The object does its work.
@@ -39,7 +39,7 @@ pub enum Verdict {
     Unknown,
 }
 
-/// Why an object is as it is. Each text is one bounded line without control characters; times are RFC 3339.
+/// The cause of an object's state. Each text is one bounded line without control characters; times are RFC 3339.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Explanation {
     /// `pod/web`
@@ -48,7 +48,7 @@ pub struct Explanation {
     pub namespace: Option<String>,
     /// The time of the explanation.
     pub now: String,
-    /// How the subject stands.
+    /// The subject's health.
     pub verdict: Verdict,
     /// The cause in one sentence. It has no age in it, so it changes only with the facts.
     pub cause: String,
@@ -85,7 +85,7 @@ pub struct Moment {
     pub time: String,
     /// `pod/web`
     pub object: String,
-    /// The thing that happened.
+    /// What happened.
     pub text: String,
     /// Whether it is a sign of trouble.
     pub warning: bool,

@@ -1,4 +1,4 @@
-//! Explains a cluster in plain words: why an object is not well, and how members, nodes and pods stand.
+//! Explains a cluster in plain words: why an object is unhealthy, and the health of members, nodes and pods.
 //!
 //! Every answer is a function of a [`Sight`]: a state, a time, and the caller's permissions. The crate reads objects through it only.
 //! It reads no log itself. An [`Explanation`] names the logs that it needs, and the driver asks again with their lines.

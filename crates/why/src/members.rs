@@ -1,10 +1,10 @@
-//! The members as one of them sees them: which are there, how many more may go, and the news between two looks.
+//! The members as one of them sees them: which ones answer, how many more may fail, and what changed.
 
 use serde::{Deserialize, Serialize};
 
 use crate::value::counted;
 
-/// The part that a member plays at the moment.
+/// A member's current role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// It leads a majority.
@@ -25,7 +25,7 @@ pub struct Member {
     pub id: u64,
     /// Its name, and that of its node.
     pub name: String,
-    /// Its part.
+    /// Its role.
     pub role: Role,
     /// Whether it counts towards a majority.
     pub votes: bool,
@@ -76,7 +76,7 @@ impl Members {
         Self { own, leader, summary, items }
     }
 
-    /// Takes over a newer look, and returns one line for each change.
+    /// Replaces this list with a newer one, and returns one line for each change.
     pub fn update(&mut self, mut newer: Self) -> Vec<String> {
         // A restarted member lists only itself until it hears a leader, and no removal happens without a leader.
         if newer.leader.is_none() && newer.items.len() < self.items.len() {

@@ -18,7 +18,7 @@ const UNWELL_MAX: usize = 10;
 /// How many node ports it lists.
 const PORTS_MAX: usize = 100;
 
-/// How a cluster stands. A part is `None` where the caller may not read it; times are RFC 3339.
+/// A summary of a cluster's health. A part is `None` where the caller may not read it; times are RFC 3339.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Overview {
     /// The time of the overview.
@@ -62,7 +62,7 @@ pub struct Machine {
     pub certificates: Vec<Certificate>,
 }
 
-/// The end of a certificate.
+/// The expiry of a certificate.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Certificate {
     /// `authority` or `server`.
@@ -71,7 +71,7 @@ pub struct Certificate {
     pub expires: String,
 }
 
-/// How the objects of a kind stand.
+/// The health of all objects of a kind.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Tally {
     /// How many there are.

@@ -140,8 +140,9 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
     let mut h = fragile("cm/a data.reconcile=panics\ncm/b");
     h.run_until_idle();
     assert_eq!(h.world.field("cm/b", "data.done"), "yes");
-    let told =
-        |h: &Harness| h.world.log.matches("event ConfigMap/a Warning ControllerPanicked fragile has a fault").count();
+    let told = |h: &Harness| {
+        h.world.log.matches("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object").count()
+    };
     assert_eq!((told(&h), h.manager.depth().1), (1, 0));
     // It is tried again after 5, 10 and 20 ms, and not all the time.
     h.advance(Duration::from_millis(35));
@@ -158,7 +159,7 @@ fn a_watch_that_panics_on_an_object_is_asked_again_and_misses_nothing() {
     let mut h = fragile("cm/a data.watch=panics\ncm/b");
     h.run_until_idle();
     assert_eq!((h.world.field("cm/a", "data.done"), h.world.field("cm/b", "data.done")), ("null".into(), "yes".into()));
-    assert!(h.world.log.contains("event ConfigMap/a Warning ControllerPanicked fragile has a fault"));
+    assert!(h.world.log.contains("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object"));
     // The manager does not observe this change, and finds it by retrying the watch.
     h.world.apply_line("cm/a data.watch=works");
     let (view, later) = (h.world.view(), h.world.now.after(Duration::from_millis(5)));

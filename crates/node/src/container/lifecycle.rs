@@ -1,7 +1,7 @@
 //! A running container: hooks, probes, and how it is stopped.
 
-use coracle_runtime::{ProbeAction, RuntimeCommand};
 use coracle_api::typed::{self, LifecycleHandler, seconds};
+use coracle_runtime::{ProbeAction, RuntimeCommand};
 
 use super::{
     Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId, ProbeKind, ProbeResult,

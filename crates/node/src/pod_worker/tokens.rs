@@ -1,4 +1,4 @@
-//! The ServiceAccount tokens of a pod's projected volumes: asked for before the volumes are made, and again in good time.
+//! The ServiceAccount tokens of a pod's projected volumes: the node requests them before it writes the volumes, and renews them before they expire.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const SECONDS_DEFAULT: i64 = 3600;
 /// The node renews a token after this share of its lifetime, or after a day (as kubelets do).
 const REFRESH_PERCENT: u32 = 80;
 const REFRESH_MAX: Duration = Duration::from_hours(24);
-/// How long to wait before a token that could not be had is asked for again.
+/// The wait after a failed request for a token.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// The key of a pod's token: audience and seconds.
@@ -30,11 +30,11 @@ pub(crate) type TokenKey = (String, i64);
 pub struct TokenCheckpoint {
     /// The audience; empty: the API server.
     pub audience: String,
-    /// For how long it was asked for.
+    /// The requested lifetime in seconds.
     pub seconds: i64,
     /// The token.
     pub token: String,
-    /// When it was had.
+    /// When the node received the token.
     pub since: Timestamp,
 }
 
@@ -77,7 +77,7 @@ impl Tokens {
         self.by_key.iter().filter_map(kept).collect()
     }
 
-    /// A token, or why it could not be had; `None` while it is on its way for the first time.
+    /// A token, or why its request failed; `None` before the first answer.
     pub(crate) fn text(&self, key: &TokenKey) -> Option<Result<Bytes, String>> {
         match &self.by_key.get(key)?.text {
             Ok(text) if text.is_empty() => None,
