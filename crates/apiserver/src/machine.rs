@@ -158,10 +158,8 @@ impl RequestMachine {
     }
 
     /// The answer carries this text in a `Warning` header, regardless of the outcome.
-    #[must_use]
-    pub fn with_warning(mut self, text: String) -> Self {
+    pub fn warn(&mut self, text: String) {
         self.notice = Some(text);
-        self
     }
 
     /// Supplies the nodes' heartbeats. Without them nodes have no Leases.

@@ -59,7 +59,7 @@ impl Process {
 
     /// The members, by the state of this member's connections.
     pub(crate) fn attendance(&self) -> Members {
-        let (own, (leader, voters)) = (self.origin.id, self.standing.quorum.leader_and_voters());
+        let (own, (leader, voters)) = (self.origin.id, self.replica.leader_and_voters());
         let mut records = self.member_records();
         if records.is_empty() {
             // A cluster that cannot grow keeps no list.

@@ -11,27 +11,24 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::{Response, Revision};
+use coracle_api::Revision;
 use coracle_base::Now;
 use coracle_disk::{MemoryDisk, Saving, Wal};
 use coracle_engine::{
-    ActionId, ControlPlane, Input, MEMBERS, MemberRecord, Output, PeerMessage, ProposalId, clock_jumped,
+    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, Priority, ProposalId, Settled,
+    clock_jumped,
 };
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark, Status};
 use coracle_store::{Store, StoreOptions, Transaction, View};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::clock::Clock;
 use crate::peers::{Peers, SentSnapshot};
 use crate::process::Process;
+use crate::replica::Publisher;
 
-pub(crate) use coracle_engine::Settled;
-pub(crate) use inbox::Inbox;
+pub(crate) use inbox::{Inbox, Sender};
 
-/// The capacity of the input queue. A sender waits while it is full.
-pub(crate) const INPUTS_MAX: usize = 8192;
-/// The same for the queue of messages from other machines and from the disk.
-pub(crate) const URGENT_MAX: usize = 1024;
 /// How many messages to other members wait for the disk at most: far more than while it works. Beyond it they are lost, as on a network.
 const HELD_MAX: usize = 4096;
 /// How many inputs the brain takes between two checks of the timer.
@@ -42,64 +39,47 @@ const ROUND_MAX: Duration = Duration::from_millis(10);
 /// A message to the brain.
 #[derive(Debug)]
 pub(crate) enum Message {
+    /// An input that needs no reply.
+    Input(Input),
     /// A transaction, and where its outcome goes.
     Submit(Transaction, oneshot::Sender<Settled>),
-    /// The member reaches no majority.
-    CutOff,
-    /// A request must see everything that was acknowledged before it: whether it can.
-    Read(oneshot::Sender<bool>),
-    /// The answer to a request of the control plane.
-    Answered(ActionId, Response),
-    /// A node's agent is alive.
-    Heartbeat(String),
-    /// A message from another member.
-    Peer(MemberId, PeerMessage),
-    /// Recent messages to this member may be lost.
-    Unreachable(MemberId),
-    /// Another member's process appears to have ended.
-    Gone(MemberId),
+    /// A request must see everything that was acknowledged before it.
+    Read(oneshot::Sender<Result<(), Interrupted>>),
     /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
     Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
-    /// That state, durable and read.
-    SnapshotReceived(MemberId, coracle_raft::Message, Box<Store>),
-    /// This member's state is complete on another one, or did not get there.
-    SnapshotSent(MemberId, bool),
-    /// Transfers the leadership to this member.
-    TransferLead(MemberId),
-    /// This member is about to stop.
-    HandOver,
-    /// How this member stands.
+    /// Asks for the member's Raft status.
     Status(oneshot::Sender<Status>),
     /// The state, with the index and term of the last entry in it.
     State(oneshot::Sender<(View, (u64, u64))>),
-    /// Everything up to this batch is durable.
-    Persisted(PersistId),
     /// The disk has failed: nothing is durable any more.
     Failed(String),
-    /// This many percent of the log's reserve are left.
-    Reserve(u8),
-    /// A snapshot could not be saved.
-    SnapshotFailed,
-    /// The snapshot of this index is damaged or missing.
-    SnapshotUnreadable(u64),
-    /// A snapshot is durable.
-    SnapshotSaved {
-        /// The index of the last entry in it.
-        index: u64,
-        /// Its term.
-        term: u64,
-    },
+}
+
+impl Message {
+    fn priority(&self) -> Priority {
+        match self {
+            Self::Input(input) => input.priority(),
+            Self::Failed(_) => Priority::Urgent,
+            _ => Priority::Ordinary,
+        }
+    }
+}
+
+impl From<Input> for Message {
+    fn from(input: Input) -> Self {
+        Self::Input(input)
+    }
 }
 
 impl From<coracle_disk::Event> for Message {
     fn from(event: coracle_disk::Event) -> Self {
-        match event {
-            coracle_disk::Event::Persisted(id) => Self::Persisted(id),
-            coracle_disk::Event::Failed(why) => Self::Failed(why),
-            coracle_disk::Event::Reserve(percent) => Self::Reserve(percent),
-            coracle_disk::Event::SnapshotSaved { index, term } => Self::SnapshotSaved { index, term },
-            coracle_disk::Event::SnapshotFailed => Self::SnapshotFailed,
-        }
+        Self::Input(match event {
+            coracle_disk::Event::Persisted(id) => Input::Persisted(id),
+            coracle_disk::Event::Failed(why) => return Self::Failed(why),
+            coracle_disk::Event::Reserve(percent) => Input::Reserve(percent),
+            coracle_disk::Event::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
+            coracle_disk::Event::SnapshotFailed => Input::SnapshotFailed,
+        })
     }
 }
 
@@ -120,9 +100,7 @@ pub(crate) struct Brain {
     pub(crate) plane: ControlPlane,
     pub(crate) clock: Clock,
     pub(crate) inputs: Inbox,
-    pub(crate) views: watch::Sender<View>,
-    /// Whether this member leads and its controllers run.
-    pub(crate) leads: watch::Sender<bool>,
+    pub(crate) publisher: Publisher,
     pub(crate) disk: Disk,
     pub(crate) peers: Arc<Peers>,
     pub(crate) store: StoreOptions,
@@ -139,7 +117,7 @@ pub(crate) struct Brain {
 pub(crate) struct Waits {
     proposals: BTreeMap<ProposalId, oneshot::Sender<Settled>>,
     next_proposal: u64,
-    reads: BTreeMap<ReadId, oneshot::Sender<bool>>,
+    reads: BTreeMap<ReadId, oneshot::Sender<Result<(), Interrupted>>>,
     next_read: u64,
     /// Messages that go out when this batch is durable, in order.
     messages: VecDeque<(PersistId, MemberId, PeerMessage)>,
@@ -199,7 +177,7 @@ impl Brain {
 
     fn report_written(&mut self) {
         while let Some(id) = self.waits.written.take() {
-            self.take(Message::Persisted(id));
+            self.take(Input::Persisted(id).into());
         }
     }
 
@@ -224,7 +202,6 @@ impl Brain {
 
     fn take(&mut self, message: Message) {
         let input = match message {
-            Message::CutOff => Input::CutOff,
             Message::Submit(transaction, reply) => {
                 let id = ProposalId(self.waits.next_proposal);
                 self.waits.next_proposal += 1;
@@ -237,19 +214,7 @@ impl Brain {
                 self.waits.reads.insert(id, reply);
                 Input::Read(id)
             }
-            Message::Answered(id, response) => Input::Answered(id, response),
-            Message::Heartbeat(node) => {
-                self.process.heartbeats.note(self.plane.view(), &node, self.clock.now().wall);
-                Input::Heartbeat(node)
-            }
-            Message::Peer(from, message) => Input::Peer(from, message),
-            Message::Unreachable(member) => Input::Unreachable(member),
-            Message::Gone(member) => Input::Gone(member),
             Message::Snapshot(snapshot, reply) => return self.receive(*snapshot, reply),
-            Message::SnapshotReceived(from, message, store) => Input::SnapshotReceived { from, message, store },
-            Message::SnapshotSent(to, complete) => Input::SnapshotSent(to, complete),
-            Message::TransferLead(to) => Input::TransferLead(to),
-            Message::HandOver => Input::HandOver,
             Message::Status(reply) => {
                 // The caller may be gone.
                 let _ = reply.send(self.plane.status());
@@ -259,16 +224,14 @@ impl Brain {
                 let _ = reply.send((self.plane.view().clone(), self.plane.applied()));
                 return;
             }
-            Message::Persisted(id) => {
-                self.send_until(id);
-                Input::Persisted(id)
-            }
             Message::Failed(why) => return self.process.fail(why),
-            Message::Reserve(percent) => Input::Reserve(percent),
-            Message::SnapshotUnreadable(index) => Input::SnapshotUnreadable(index),
-            Message::SnapshotFailed => Input::SnapshotFailed,
-            Message::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
+            Message::Input(input) => input,
         };
+        match &input {
+            Input::Heartbeat(node) => self.process.heartbeats.note(self.plane.view(), node, self.clock.now().wall),
+            Input::Persisted(id) => self.send_until(*id),
+            _ => {}
+        }
         self.step(input);
     }
 
@@ -298,34 +261,14 @@ impl Brain {
     }
 
     /// Publishes the new view before any client learns that its write succeeded.
-    ///
-    /// After a start the member applies the log up to the known commit index, and the rest once it hears a leader. Until then the
-    /// view may lack acknowledged writes, so it stays unpublished.
     fn publish(&mut self) {
         let (listed, group) = (self.plane.view().last_change(&MEMBERS), self.plane.membership());
         if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
             self.peers.list(MemberRecord::all(self.plane.view()), group);
             self.waits.listed = Some((listed, group.clone()));
         }
-        let leads = self.plane.is_leading();
-        self.leads.send_if_modified(|current| std::mem::replace(current, leads) != leads);
-        self.process.standing.quorum.note(&self.plane);
         self.process.metrics.log(self.plane.log_bytes_in_memory());
-        if !self.plane.is_current() {
-            return;
-        }
-        let view = self.plane.view();
-        self.views.send_if_modified(|current| {
-            let changed = current.revision() != view.revision();
-            if changed {
-                *current = view.clone();
-            }
-            changed
-        });
-        // Both flags let requests skip the read barrier, so they follow the view.
-        let standing = &self.process.standing;
-        standing.alone.store(group.members() == [self.id], Ordering::Release);
-        standing.is_current.store(true, Ordering::Release);
+        self.publisher.publish(&self.process.replica, &self.plane);
     }
 
     fn carry_out(&mut self, output: Output) {
@@ -343,13 +286,19 @@ impl Brain {
                     let _ = reply.send(settled);
                 }
             }
-            Output::Readable(id) => self.answer_read(id, true),
-            Output::Unreadable(id) => self.answer_read(id, false),
+            Output::Readable(id) => self.answer_read(id, Ok(())),
+            Output::Unreadable(id) => self.answer_read(id, Err(Interrupted::TimedOut)),
+            Output::CheckLinks(members) => {
+                if let Some(network) = self.peers.network() {
+                    let down = members.into_iter().filter(|member| !network.reaches(*member));
+                    self.waits.next.push(Input::LinksDown(down.map(|member| (member, network.roster.name(member))).collect()));
+                }
+            }
             Output::Prepare { id, term, request } => {
                 let process = Arc::clone(&self.process);
                 self.requests.spawn(async move {
                     let response = process.respond_in_term(request, term).await;
-                    let _ = process.brain.send(Message::Answered(id, response)).await;
+                    process.replica.brain.send(Input::Answered(id, response)).await;
                 });
             }
             Output::SaveSnapshot { index, term, view } => self.save_snapshot(index, term, view),
@@ -368,7 +317,7 @@ impl Brain {
             )),
             Output::Removed => {
                 tracing::warn!(member = self.id.0, "this member was removed from the cluster, and stops");
-                self.process.standing.removed.store(true, Ordering::Relaxed);
+                self.process.removed.store(true, Ordering::Relaxed);
                 self.process.shutdown.cancel();
                 if self.peers.network().is_some() {
                     self.process.program.shutdown.cancel();
@@ -378,7 +327,7 @@ impl Brain {
         }
     }
 
-    fn answer_read(&mut self, id: ReadId, readable: bool) {
+    fn answer_read(&mut self, id: ReadId, readable: Result<(), Interrupted>) {
         if let Some(reply) = self.waits.reads.remove(&id) {
             let _ = reply.send(readable);
         }
@@ -416,11 +365,11 @@ impl Brain {
         match &self.disk {
             Disk::File(wal) => wal.save(Saving { index, term, state: Box::new(move || view.snapshot()) }),
             Disk::Memory(disk) => {
-                let (disk, brain) = (Arc::clone(disk), self.process.brain.clone());
+                let (disk, brain) = (Arc::clone(disk), self.process.replica.brain.clone());
                 self.requests.spawn(async move {
                     let encoded = tokio::task::spawn_blocking(move || disk.save(index, view.snapshot().into())).await;
                     if encoded.is_ok() {
-                        let _ = brain.send(Message::SnapshotSaved { index, term }).await;
+                        brain.send(Input::SnapshotSaved { index, term }).await;
                     }
                 });
             }
@@ -436,16 +385,16 @@ impl Brain {
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (from, peers, brain) = (self.id, Arc::clone(&self.peers), self.process.brain.clone());
+        let (from, peers, brain) = (self.id, Arc::clone(&self.peers), self.process.replica.brain.clone());
         self.requests.spawn(async move {
             let state = tokio::task::spawn_blocking(move || source.read(mark.index)).await.ok().flatten();
             let sent = if let Some(state) = state {
                 peers.send_snapshot(to, SentSnapshot { from, message, mark, state }).await
             } else {
-                let _ = brain.send(Message::SnapshotUnreadable(mark.index)).await;
+                brain.send(Input::SnapshotUnreadable(mark.index)).await;
                 false
             };
-            let _ = brain.send(Message::SnapshotSent(to, sent)).await;
+            brain.send(Input::SnapshotSent(to, sent)).await;
         });
     }
 
@@ -457,7 +406,7 @@ impl Brain {
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (options, brain) = (self.store.clone(), self.process.urgent.clone());
+        let (options, brain) = (self.store.clone(), self.process.replica.brain.clone());
         self.requests.spawn(async move {
             let read = tokio::task::spawn_blocking(move || {
                 let store = Store::restore(options, &state).map_err(|error| error.to_string())?;
@@ -466,7 +415,7 @@ impl Brain {
             });
             match read.await {
                 Ok(Ok(store)) => {
-                    if brain.send(Message::SnapshotReceived(from, message, store)).await.is_ok() {
+                    if brain.send(Input::SnapshotReceived { from, message, store }).await {
                         let _ = reply.send(());
                     }
                 }
@@ -525,9 +474,7 @@ mod tests {
             let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"large": "x".repeat(600_000)}});
             cluster.apply(&map.to_string()).await.unwrap();
         }
-        let (reply, status) = oneshot::channel();
-        cluster.process().brain.send(Message::Status(reply)).await.unwrap();
-        assert!(status.await.unwrap().first > 1);
+        assert!(cluster.process().replica.status().await.unwrap().first > 1);
         cluster.shutdown().await;
     }
 

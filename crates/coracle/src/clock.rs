@@ -38,7 +38,16 @@ impl Clock {
 
     /// Waits until a monotonic reading.
     pub(crate) async fn sleep_until(self, instant: Instant) {
-        tokio::time::sleep_until(self.origin + Duration::from_nanos(instant.as_nanos())).await;
+        tokio::time::sleep_until(self.on_tokio(instant)).await;
+    }
+
+    /// Runs a future until a monotonic reading; `None` when it has not ended by then.
+    pub(crate) async fn timeout_at<T>(self, instant: Instant, future: impl Future<Output = T>) -> Option<T> {
+        tokio::time::timeout_at(self.on_tokio(instant), future).await.ok()
+    }
+
+    fn on_tokio(self, instant: Instant) -> tokio::time::Instant {
+        self.origin + Duration::from_nanos(instant.as_nanos())
     }
 }
 

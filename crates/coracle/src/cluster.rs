@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use coracle_api::registry::Registry;
 use coracle_api::{Method, Request, Response, Status, UserInfo};
 use coracle_base::Timestamp;
-use coracle_engine::{MemberRecord, Wants};
+use coracle_engine::{Input, MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -22,7 +22,6 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::brain::Message;
 use crate::member::{Member, Site};
 use crate::process::{Order, Process};
 use crate::{ClusterBuilder, Error, ErrorKind, data_plane, presence, start};
@@ -111,7 +110,7 @@ impl Cluster {
             };
             if let Some(transaction) = transaction {
                 // An earlier start may have added the record already.
-                process.propose(transaction).await.map(drop)?;
+                process.replica.propose(transaction).await.map(drop)?;
             }
         }
         Ok(())
@@ -146,7 +145,7 @@ impl Cluster {
 
     /// Whether the cluster has removed this process's member.
     pub fn was_removed(&self) -> bool {
-        self.process().standing.removed.load(std::sync::atomic::Ordering::Relaxed)
+        self.process().removed.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Whether other machines can join: the cluster keeps its state, listens, and has one member in this process.
@@ -384,7 +383,7 @@ impl Cluster {
     pub async fn shutdown(self) {
         let single = self.members.read().expect(UNBROKEN).values().next().map(|member| Arc::clone(&member.process));
         if let Some(process) = single.filter(|_| self.site.is_single()) {
-            process.hand_over().await;
+            process.replica.hand_over().await;
         }
         self.site.shutdown.cancel();
         let members = std::mem::take(&mut *self.members.write().expect(UNBROKEN));
@@ -455,7 +454,7 @@ impl ClusterMember<'_> {
 
     /// Whether it leads.
     pub fn is_leader(&self) -> bool {
-        self.process().is_ok_and(|process| *process.standing.leads.borrow())
+        self.process().is_ok_and(|process| *process.replica.leads.borrow())
     }
 
     /// The address that it serves HTTPS at, where the cluster listens.
@@ -491,11 +490,8 @@ impl ClusterMember<'_> {
     ///
     /// When it does not run.
     pub async fn status(&self) -> ClusterResult<MemberStatus> {
-        let (reply, status) = oneshot::channel();
-        let stopped = |_| Error::new(ErrorKind::Stopped, format!("member {} does not run", self.id.0));
-        let process = self.process()?;
-        let _ = process.brain.send(Message::Status(reply)).await;
-        let status = status.await.map_err(stopped)?;
+        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} does not run", self.id.0));
+        let status = self.process()?.replica.status().await.ok_or_else(stopped)?;
         Ok(MemberStatus {
             role: format!("{:?}", status.role).to_lowercase(),
             term: status.term,
@@ -511,8 +507,8 @@ impl ClusterMember<'_> {
     /// When it does not run, or does not come to lead within ten seconds: it may be too far behind, or have no vote.
     pub async fn lead(&self) -> ClusterResult<()> {
         let process = self.process()?;
-        let _ = process.brain.send(Message::TransferLead(self.id)).await;
-        let mut leads = process.standing.leads.clone();
+        process.replica.brain.send(Input::TransferLead(self.id)).await;
+        let mut leads = process.replica.leads.clone();
         let led = tokio::time::timeout(LEAD_WAIT, leads.wait_for(|leads| *leads)).await;
         match led {
             Ok(Ok(_)) => Ok(()),
@@ -546,7 +542,7 @@ impl ClusterMember<'_> {
     /// happens when it does not run.
     pub async fn stop(&self) {
         if let Ok(process) = self.process() {
-            process.hand_over().await;
+            process.replica.hand_over().await;
         }
         let _ = self.end().await;
     }

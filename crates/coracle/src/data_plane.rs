@@ -17,7 +17,8 @@ use crate::clock::Clock;
 use crate::member::{Member, Site};
 use crate::node::Nodes;
 use crate::peers::Peers;
-use crate::process::{Process, stopping};
+use crate::process::Process;
+use crate::replica::stopping;
 
 mod edge;
 

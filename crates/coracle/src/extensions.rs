@@ -20,7 +20,8 @@ use tokio::time::Instant;
 use crate::http::fair::{PriorityLevels, Turn};
 use crate::limits::Limits;
 use crate::member::Site;
-use crate::process::{Process, stopping};
+use crate::process::Process;
+use crate::replica::stopping;
 use crate::tls::{self, Authority};
 
 /// How many times as many requests may wait for webhooks as may run.

@@ -9,13 +9,14 @@ use axum::body::Body;
 use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
+use coracle_engine::{Answer, Published as _, unavailable};
 use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 use crate::join::{CA_PATH, JOIN_PATH};
-use crate::process::{Answer, Process, starting};
+use crate::process::Process;
 use crate::tunnel;
 use audited::Audited;
 use connections::Reserved;
@@ -117,7 +118,7 @@ async fn serve(
     let authorization = token.map(|token| {
         dashboard::bearer(parts).map(str::to_owned).or_else(|| token.map(|token| format!("Bearer {token}")))
     });
-    let is_current = process.is_current();
+    let is_current = process.replica.is_current();
     let session = dashboard::authenticate(process, parts, authorization.as_ref().ok().and_then(Option::as_deref));
     let user =
         session.unwrap_or_else(|| match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
@@ -130,7 +131,9 @@ async fn serve(
     let user = match user {
         Ok(user) => user,
         // A token's ServiceAccount is not in the view yet.
-        Err(_) if !is_current => return Err(starting()),
+        Err(_) if !is_current => {
+            return Err(unavailable("this member has just started and has not caught up with the cluster; try again"));
+        }
         Err(status) => return Err(audited::sent_away(process, parts, audit_id, status).await),
     };
     let path = decode_path(parts.uri.path())?;
@@ -180,7 +183,7 @@ fn failed_check(process: &Process, path: &str) -> Option<String> {
         {
             "tasks failed: this member stops, and its log says why"
         }
-        "readyz" if process.standing.quorum.why().is_some() => "quorum failed: this member reaches no majority",
+        "readyz" if process.replica.quorum_loss().is_some() => "quorum failed: this member reaches no majority",
         _ => return None,
     };
     Some(format!("[-]{failed}\n{endpoint} check failed\n"))
@@ -301,7 +304,7 @@ async fn check_head(process: &Process, request: &Request) -> Result<(), Status> 
     if check_request(&process.options, &process.view(), request).is_ok() {
         return Ok(());
     }
-    process.read().await?;
+    process.replica.read().await?;
     check_request(&process.options, &process.view(), request)
 }
 

@@ -153,7 +153,7 @@ pub(crate) async fn answer(
 async fn bucket_of(process: &Process, pod: &Uid, bucket: &str) -> Result<Bucket, KeyValueError> {
     match Bucket::of_pod(&process.view(), pod, bucket) {
         Err(KeyValueError::AccessDenied) => {
-            process.read().await.map_err(unanswered)?;
+            process.replica.read().await.map_err(unanswered)?;
             Bucket::of_pod(&process.view(), pod, bucket)
         }
         found => found,
@@ -166,7 +166,7 @@ async fn read(
     bucket: &str,
     call: &KeyValueCall,
 ) -> Result<KeyValueAnswer, KeyValueError> {
-    process.read().await.map_err(unanswered)?;
+    process.replica.read().await.map_err(unanswered)?;
     let view = process.view();
     match Bucket::of_pod(&view, pod, bucket)?.prepare(&process.options, &view, call, Rows::default())? {
         Prepared::Answer(answer) => Ok(answer),
@@ -192,7 +192,7 @@ async fn write(
             Ok((Prepared::Answer(answer), _)) => return Ok(answer),
             Err(error) if current => return Err(error),
             Err(_) => {
-                process.read().await.map_err(unanswered)?;
+                process.replica.read().await.map_err(unanswered)?;
                 current = true;
                 continue;
             }
@@ -213,7 +213,7 @@ async fn write(
 }
 
 async fn propose(process: &Process, transaction: Transaction) -> Result<Result<(), Refused>, KeyValueError> {
-    let settled = process.propose_to_a_leader(transaction).await;
+    let settled = process.replica.propose_to_a_leader(transaction).await;
     Ok(settled.map_err(unanswered)?.map(drop))
 }
 

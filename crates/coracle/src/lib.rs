@@ -74,11 +74,11 @@ mod node;
 mod peers;
 mod presence;
 mod process;
-mod quorum;
 mod reconciler;
 mod recovery;
 #[cfg(feature = "wasm")]
 mod registries;
+mod replica;
 mod restart;
 mod scale_from_zero;
 mod seat;

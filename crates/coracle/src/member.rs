@@ -12,7 +12,7 @@ use coracle_api::UserInfo;
 use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
 use coracle_base::Rng;
 use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
-use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions};
+use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions, Priority};
 use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Turns};
 use coracle_network::dns::Upstream;
@@ -22,7 +22,7 @@ use coracle_network::scale_to_zero::Scaler;
 use coracle_network::services::OpenPorts;
 use coracle_network::traffic::Traffic;
 use coracle_raft::{Config, MemberId};
-use coracle_store::{Store, StoreOptions};
+use coracle_store::StoreOptions;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use crate::attendance::Origin;
 use crate::audit::AuditLog;
 use crate::auth::Authenticator;
-use crate::brain::{self, Brain, Disk, Message, Waits};
+use crate::brain::{self, Brain, Disk, Waits};
 use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
 use crate::data_plane::{self, ApiServer, Ways};
@@ -51,8 +51,8 @@ use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
 use crate::peers::{Network, Peers, search};
 use crate::presence::Presence;
-use crate::process::{Access, Order, Process, Program, Standing};
-use crate::quorum::Quorum;
+use crate::process::{Access, Order, Process, Program};
+use crate::replica::Replica;
 use crate::seat::Seat;
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
@@ -213,15 +213,14 @@ impl Member {
             feature_level: site.settings.level(),
         };
         let store = plane_options.store.clone();
-        let (brain, inputs) = mpsc::channel(brain::INPUTS_MAX);
-        let (urgent, urgent_inputs) = mpsc::channel(brain::URGENT_MAX);
+        let (brain, inputs) = brain::Inbox::open();
         let mut lock = None;
         let (disk, restored) = match (site.directory_of(id), site.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
                 lock = Some(opened.log.lock());
-                let brain = urgent.clone();
-                let told = move |event: coracle_disk::Event| drop(brain.blocking_send(Message::from(event)));
+                let brain = brain.clone();
+                let told = move |event: coracle_disk::Event| brain.blocking_send(event);
                 (Disk::File(Wal::start(directory, opened.log, told)?), opened.restored)
             }
             (None, Some(disk)) => {
@@ -235,13 +234,11 @@ impl Member {
             }
         };
         let plane = ControlPlane::new(site.clock.now(), plane_options, restored);
-        // Until it hears a leader, the control plane may lack acknowledged writes.
-        let empty = Store::new(StoreOptions::default()).view();
-        let (views, view) = watch::channel(empty.clone());
-        let (leads, leading) = watch::channel(false);
         let mut authenticator = Authenticator::new(Arc::clone(&site.identity.token_key));
         authenticator.allow(&site.identity.token, UserInfo::admin("admin"));
         let shutdown = site.shutdown.child_token();
+        let (replica, publisher) = Replica::new(site.clock, brain.clone(), shutdown.clone());
+        let (view, leading) = (replica.views.clone(), replica.leads.clone());
         let rng = Arc::new(Mutex::new(rng));
         let (pod_range, service_range) = data_plane::ranges(&options);
         let process = Arc::new_cyclic(|process| Process {
@@ -282,16 +279,9 @@ impl Member {
                 identity: site.identity.files(),
                 sealer: site.directory.as_ref().map(|directory| directory.sealer().clone()),
             },
-            brain: brain.clone(),
-            urgent,
+            replica: Arc::new(replica),
             views: view,
-            standing: Standing {
-                leads: leading.clone(),
-                is_current: AtomicBool::new(false),
-                alone: AtomicBool::new(false),
-                removed: AtomicBool::new(false),
-                quorum: Quorum::new(empty),
-            },
+            removed: AtomicBool::new(false),
             extensions: Extensions::new(site),
             heartbeats: Heartbeats::default(),
             peers: Arc::clone(&site.peers),
@@ -311,14 +301,14 @@ impl Member {
             rng,
             key_values: KeyValues::default(),
         });
-        site.peers.join(id, brain);
+        // A member of the same process cannot wait for room, so it sends into the longer queue.
+        site.peers.join(id, brain.queue(Priority::Ordinary).clone());
         let brain = Brain {
             id,
             plane,
             clock: site.clock,
-            inputs: brain::Inbox::new(urgent_inputs, inputs),
-            views,
-            leads,
+            inputs,
+            publisher,
             disk,
             peers: Arc::clone(&site.peers),
             store,
@@ -365,7 +355,6 @@ impl Member {
             let named = site.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
             let searching = search::search(Arc::clone(network), site.identity.short_name(), address, named);
             self.spawn("the search for other members", searching);
-            self.spawn("the watch over the majority", Quorum::watch(Arc::clone(&process)));
         }
         let router = http::router(Arc::clone(&process));
         self.spawn("the API's socket", http::listen::serve(Arc::clone(&process), listener, doors, router));

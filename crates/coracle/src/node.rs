@@ -19,7 +19,6 @@ use coracle_runtime::{Runtime, RuntimeEvent};
 use coracle_store::View;
 use tokio::sync::mpsc;
 
-use crate::brain::Message;
 use crate::process::Process;
 use crate::settings;
 use crate::usage::{self, Book};
@@ -242,7 +241,7 @@ impl NodeLoop {
 
     async fn work(&mut self) {
         let mut views = self.process.views.clone();
-        let mut leads = self.process.standing.leads.clone();
+        let mut leads = self.process.replica.leads.clone();
         let mut address = self.process.node_address.subscribe();
         self.look();
         let mut turns = 0;
@@ -396,7 +395,7 @@ impl NodeLoop {
         self.next_beat = now + self.heartbeat_interval;
         for name in &self.unseated {
             if view.object(&ObjectKey::new(NODES, "", name)).is_some_and(|node| is_marked_fake(node)) {
-                let _ = self.process.brain.try_send(Message::Heartbeat(name.clone()));
+                self.process.replica.brain.try_send(coracle_engine::Input::Heartbeat(name.clone()));
             }
         }
     }
@@ -470,7 +469,7 @@ impl NodeLoop {
     ///
     /// Only the leader does this, so each fake node has exactly one agent.
     fn adopt(&mut self, view: &View) {
-        if !*self.process.standing.leads.borrow() {
+        if !*self.process.replica.leads.borrow() {
             self.nodes_seen = Revision(0);
             self.unseated.clear();
             let adopted = self.seats.iter().filter(|(_, seat)| seat.adopted).map(|(name, _)| name.clone());
@@ -602,7 +601,7 @@ impl NodeLoop {
                         self.process.nodes.usage.record(node, now, &heartbeat, machine);
                     }
                     // A full queue loses a heartbeat, not the node: the next comes in ten seconds.
-                    let _ = self.process.brain.try_send(Message::Heartbeat(node.to_owned()));
+                    self.process.replica.brain.try_send(coracle_engine::Input::Heartbeat(node.to_owned()));
                 }
                 Output::RouteChanged { address, pod } => {
                     if pod.is_some() {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apiserver::NodeUsage;
-use coracle_engine::{MemberRecord, PeerMessage};
+use coracle_engine::{Input, MemberRecord, PeerMessage};
 use coracle_network::traffic::ServiceTraffic;
 use coracle_raft::{MemberId, Membership, SnapshotMark, Status};
 use futures_util::future::join_all;
@@ -80,7 +80,7 @@ impl Peers {
         self.left.write().expect("nothing panics while it holds the lock").insert(id, Instant::now());
         for others in inputs.values() {
             // A member with a full queue finds out by its timeout.
-            let _ = others.try_send(Message::Gone(id));
+            let _ = others.try_send(Input::Gone(id).into());
         }
     }
 
@@ -106,7 +106,7 @@ impl Peers {
     /// Sends a message without waiting; false when it is lost for certain.
     pub(crate) fn send(&self, from: MemberId, to: MemberId, message: PeerMessage) -> bool {
         if let Some(inputs) = self.inputs_of(from, to) {
-            return inputs.try_send(Message::Peer(from, message)).is_ok();
+            return inputs.try_send(Input::Peer(from, message).into()).is_ok();
         }
         self.network.get().is_some_and(|network| network.send(to, message))
     }

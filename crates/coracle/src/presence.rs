@@ -116,7 +116,7 @@ impl Presence {
         tracing::info!(?addresses, "this member is reached at other addresses now");
         record.addresses = addresses;
         if let Some(transaction) = record.update(&view)
-            && let Err(status) = process.propose(transaction).await
+            && let Err(status) = process.replica.propose(transaction).await
         {
             tracing::debug!(error = status.message, "the list of members is not changed yet");
         }

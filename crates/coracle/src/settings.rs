@@ -24,7 +24,7 @@ pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSet
         return Err(Status::bad_request(format!("there is no setting {unknown:?}")));
     }
     for _ in 0..TRIES {
-        process.read().await?;
+        process.replica.read().await?;
         let view = process.view();
         let mut value = serde_json::to_value(of(&view)).unwrap_or_default();
         for (name, setting) in named {
@@ -33,7 +33,7 @@ pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSet
         let settings: ClusterSettings =
             serde_json::from_value(value).map_err(|error| Status::bad_request(error.to_string()))?;
         settings.check().map_err(Status::bad_request)?;
-        if settings == of(&view) || process.propose(put(&view, &settings)).await?.is_ok() {
+        if settings == of(&view) || process.replica.propose(put(&view, &settings)).await?.is_ok() {
             return Ok(settings);
         }
     }

@@ -21,8 +21,9 @@ use crate::forward::{Accepted, Forwards};
 use crate::key_value_gc::Removal;
 use crate::leader::Leader;
 use crate::members::{MEMBERS, MemberRecord, Wants};
+use crate::quorum::QuorumMonitor;
 use crate::reserve::Reserve;
-use crate::{Input, Output, PeerMessage, Settled};
+use crate::{Input, Output, PeerMessage, QuorumLoss, Readiness, Settled};
 
 use propose::{Batch, Queue};
 
@@ -94,6 +95,7 @@ pub struct ControlPlane {
     forwards: Forwards,
     accepted: Accepted,
     autopilot: Autopilot,
+    quorum: QuorumMonitor,
     /// When the leader looks at its group again.
     next_look: Instant,
     /// Whether the view has everything that was acknowledged before this start, and whether that is being asked for.
@@ -151,6 +153,7 @@ impl ControlPlane {
             forwards,
             accepted: Accepted::default(),
             autopilot: Autopilot::default(),
+            quorum: QuorumMonitor::default(),
             next_look: Instant::ZERO,
             current: false,
             asking: false,
@@ -170,7 +173,7 @@ impl ControlPlane {
         }
     }
 
-    /// The current state for readers.
+    /// The applied state. After a start it may lack acknowledged writes: see [`Self::current_view`].
     pub fn view(&self) -> &View {
         &self.view
     }
@@ -190,9 +193,25 @@ impl ControlPlane {
         self.leading
     }
 
-    /// Whether the view has every write acknowledged before this member started. The driver must not publish it earlier.
-    pub fn is_current(&self) -> bool {
-        self.current
+    /// The view for clients, once it has every write that was acknowledged before this member started.
+    pub fn current_view(&self) -> Option<&View> {
+        self.current.then_some(&self.view)
+    }
+
+    /// How far requests can trust the published view.
+    pub fn readiness(&self) -> Readiness {
+        let raft::Membership { voters, learners, outgoing, .. } = self.membership();
+        let mut members = voters.iter().chain(learners).chain(outgoing);
+        match self.current {
+            false => Readiness::Starting,
+            true if !voters.is_empty() && members.all(|member| *member == self.options.raft.id) => Readiness::Alone,
+            true => Readiness::Current,
+        }
+    }
+
+    /// Why nothing can be changed here; `None` while the member reaches a majority.
+    pub fn quorum_loss(&self) -> Option<&QuorumLoss> {
+        self.quorum.loss()
     }
 
     /// The leader, as far as this member knows.
@@ -221,7 +240,10 @@ impl ControlPlane {
         let look = (self.leader.is_some() && self.has_list()).then_some(self.next_look);
         // A hanging disk must fail the waiting transactions, even when Raft needs no timer.
         let hangs = if self.pending.is_empty() { None } else { self.raft.hangs_from() };
-        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs].into_iter().flatten().min()
+        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs, self.quorum.next_wakeup()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// One step. It takes under a millisecond and never waits.
@@ -242,6 +264,9 @@ impl ControlPlane {
         self.ask_around(now, &mut out);
         self.look_at_levels(now, &mut out);
         self.snapshot(now, &mut out);
+        let links =
+            self.quorum.step(now.mono, self.options.raft.id, self.raft.leader(), &self.raft.membership().voters);
+        out.extend(links.map(Output::CheckLinks));
         Self::forget_own(&mut out);
         out
     }
@@ -269,7 +294,12 @@ impl ControlPlane {
                 }
             }
             Input::Heartbeat(node) => self.heartbeats(now, vec![node], out),
-            Input::CutOff => self.give_up_waiting(&Settled::NotLeader, out),
+            Input::LinksDown(down) => {
+                if self.quorum.checked(now.mono, down) {
+                    // A write whose client has heard of the loss must not go to the next leader.
+                    self.give_up_waiting(&Settled::NotLeader, out);
+                }
+            }
             Input::ClockJumped => {
                 if let Some(leader) = &mut self.leader {
                     leader.clock_jumped(&self.view, now);

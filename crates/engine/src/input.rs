@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_api::{Request, Response};
+use coracle_api::Response;
 use coracle_base::Now;
 use coracle_raft::{MemberId, Message, PersistId, ReadId};
 use coracle_store::{Store, Transaction};
@@ -22,33 +22,6 @@ pub fn clock_jumped(before: Now, now: Now) -> bool {
     let mono = now.mono.saturating_since(before.mono);
     let expected = before.wall + mono;
     now.wall.saturating_since(expected).max(expected.saturating_since(now.wall)) > CLOCK_DRIFT_MAX
-}
-
-/// Whether a request must see every earlier acknowledged write ([`Input::Read`]). The exceptions are reads with a
-/// `resourceVersion`, and stateless requests for liveness and version. A member that is alone is always up to date.
-pub fn needs_read(request: &Request) -> bool {
-    if is_stateless(request) {
-        return false;
-    }
-    let reads = matches!(request.method, coracle_api::Method::Get | coracle_api::Method::Head);
-    let version = request.query.iter().find(|(name, _)| name == "resourceVersion").map_or("", |(_, value)| value);
-    !reads || version.is_empty()
-}
-
-/// Whether a request asks for liveness or the version. Only its authorization can depend on the state.
-pub fn is_stateless(request: &Request) -> bool {
-    matches!(request.path.as_str(), "/livez" | "/healthz" | "/version")
-}
-
-/// Whether a request that [`needs_read`] may first run on any view. If it yields one transaction, the preconditions check its
-/// assumptions at its position in the log. So a write needs no read round of its own. After a refusal, the request runs on a view
-/// that includes that position. The driver drops any other result and runs the request again after the read.
-///
-/// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as the view. kube-apiserver has the
-/// same lag from its watches.
-pub fn may_prove_itself(request: &Request) -> bool {
-    use coracle_api::Method;
-    matches!(request.method, Method::Post | Method::Put | Method::Patch | Method::Delete)
 }
 
 /// An input of [`crate::ControlPlane::step`].
@@ -74,7 +47,7 @@ pub enum Input {
     },
     /// A state is complete on another member, or did not get there.
     SnapshotSent(MemberId, bool),
-    /// A request is to see everything that was acknowledged before it was made: see [`needs_read`]. The driver chooses the id, below
+    /// A request is to see everything that was acknowledged before it was made: see [`crate::Wait::Read`]. The driver chooses the id, below
     /// the highest that there is.
     Read(ReadId),
     /// This member, whether it leads or not, asks that another one leads.
@@ -94,8 +67,8 @@ pub enum Input {
     /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since the last step: the machine
     /// slept, or its clock was set. Nothing counts as missed for that time.
     ClockJumped,
-    /// The member reaches no majority, and its driver answers clients with that. Transactions that still wait for a leader are given up.
-    CutOff,
+    /// The answer to [`crate::Output::CheckLinks`]: the members without a connection, and their names for messages.
+    LinksDown(Vec<(MemberId, String)>),
     /// The snapshot that was asked for last could not be saved: the next one is when the log has grown again.
     SnapshotFailed,
     /// The snapshot of this index is damaged or missing. If it is the last one, the member saves another: its peers and its next start need it.

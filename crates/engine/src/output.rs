@@ -54,6 +54,8 @@ pub enum Output {
     Readable(ReadId),
     /// The read failed: no leader answered in time, or too many reads wait. The answer is 504.
     Unreadable(ReadId),
+    /// Tell in [`crate::Input::LinksDown`] which of these members have no connection. A driver without connections need not answer.
+    CheckLinks(Vec<MemberId>),
     /// The leader has changed, as far as this member knows.
     Leader(Option<MemberId>),
     /// The Raft group has changed.

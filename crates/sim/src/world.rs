@@ -18,16 +18,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Response;
-use coracle_apiserver::{Resume, ServerOptions};
+use coracle_apiserver::ServerOptions;
 use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
-use coracle_engine::{ControlPlaneOptions, Input};
+use coracle_engine::{ControlPlaneOptions, Input, Interrupted, Priority, Settled, Waited};
 use coracle_node::RequestId;
 use coracle_node::fake::Script;
 use coracle_raft::{Config, MemberId, PersistId};
 use coracle_runtime::RuntimeEvent;
 use coracle_store::{Change, StoreOptions, View};
 
-use crate::disk::Disk;
 use crate::history::History;
 use crate::invariants::{Agreement, Invariants};
 use crate::network::Network;
@@ -48,6 +47,9 @@ const MUTANT: u64 = 0x6d75_7461_6e74;
 const START: &str = "2026-11-22T10:00:00Z";
 /// The longest that a request, an answer or a watch event is on its way, in microseconds: a home network's millisecond or two.
 const NETWORK_MICROS_MAX: u64 = 2_000;
+
+/// When an event is due, and its number.
+type EventKey = (Instant, u64);
 
 /// A scheduled event.
 pub(crate) enum Event {
@@ -80,9 +82,11 @@ pub(crate) enum Event {
     /// A request reaches the API server.
     Arrive(Box<Flow>),
     /// A request goes on.
-    Resume { flow: u64, resume: Resume },
-    /// A request has waited long enough for a revision.
-    Deadline { flow: u64 },
+    Resume { flow: u64, waited: Waited },
+    /// A request has waited long enough. `is_work`: it waits for a revision, so no other event is under way for it.
+    Deadline { flow: u64, is_work: bool },
+    /// A paused member goes on with the inputs that came meanwhile.
+    Unpause { member: usize, boot: u64, is_work: bool },
     /// A node's agent is answered.
     Answer { node: String, agent: u64, id: RequestId, response: Response },
     /// An Event of a node was written, or not.
@@ -98,11 +102,24 @@ pub(crate) enum Event {
 impl Event {
     /// Whether it is work under way, and not a timer.
     fn is_work(&self) -> bool {
+        if let Self::Deadline { is_work, .. } | Self::Unpause { is_work, .. } = self {
+            return *is_work;
+        }
         let timer = matches!(self, Self::Runtime { later: true, .. } | Self::GiveUp { .. } | Self::Reconnect { .. });
         let follows =
             matches!(self, Self::Follow { .. } | Self::Unfollow { .. } | Self::Watch { .. } | Self::Frames { .. });
         // Members always talk.
         !timer && !follows && !matches!(self, Self::Peer { .. } | Self::State { .. } | Self::ForwardAgain { .. })
+    }
+
+    /// The queue in which it waits while its member is paused.
+    fn priority(&self) -> Priority {
+        match self {
+            Self::Brain { input, .. } => input.priority(),
+            // These become inputs from the disk and from other members.
+            Self::Persisted { .. } | Self::Snapshot { .. } | Self::Peer { .. } | Self::State { .. } => Priority::Urgent,
+            _ => Priority::Ordinary,
+        }
     }
 
     /// The member whose process it happens in.
@@ -152,18 +169,23 @@ impl fmt::Debug for Event {
             }
             Self::Reconnect { node } => write!(f, "{node} reconnects"),
             Self::Snapshot { index, bytes, .. } => write!(f, "disk snapshot {index} of {} bytes", bytes.len()),
-            Self::Arrive(flow) => write!(f, "request {:?} {} of {}", flow.method, flow.path, flow.user),
-            Self::Resume { flow, resume } => {
-                let how = match resume {
-                    Resume::Start => "starts",
-                    Resume::Settled(Ok(_)) => "is applied",
-                    Resume::Settled(Err(_)) => "is refused",
-                    Resume::SettledAll(_) => "has its round settled",
+            Self::Arrive(flow) => {
+                let (method, path, user) = flow.summary();
+                write!(f, "request {method:?} {path} of {user}")
+            }
+            Self::Resume { flow, waited } => {
+                let how = match waited {
+                    Waited::Read(Ok(())) => "may read",
+                    Waited::Submitted(Ok(Settled::Applied(Ok(_)))) => "is applied",
+                    Waited::Submitted(Ok(Settled::Applied(Err(_)))) => "is refused",
+                    Waited::Read(Err(_)) | Waited::Submitted(_) => "has no result",
+                    Waited::SubmittedAll(_) => "has the outcomes of its round",
                     _ => "goes on",
                 };
                 write!(f, "flow {flow} {how}")
             }
-            Self::Deadline { flow } => write!(f, "flow {flow} has waited long enough"),
+            Self::Deadline { flow, .. } => write!(f, "flow {flow} has waited long enough"),
+            Self::Unpause { member, .. } => write!(f, "member {} takes a waiting input", member + 1),
             Self::Recorded { node, success, .. } => write!(f, "{node} event written {success}"),
             Self::Answer { node, response, .. } => write!(f, "{node} answered {}", response.status),
             Self::Runtime { node, event, .. } => match event {
@@ -220,14 +242,13 @@ pub(crate) struct World {
     rng: Rng,
     /// The generator for deliberate faults.
     mutant: Rng,
-    events: BTreeMap<(Instant, u64), Event>,
+    events: BTreeMap<EventKey, Event>,
     next_event: u64,
     /// How many of the events are work under way.
     work: usize,
     timers: DelayQueue<String>,
-    flows: BTreeMap<u64, Flow>,
+    flows: BTreeMap<u64, request::Running>,
     next_flow: u64,
-    waiting: request::Waiting,
     pub(crate) followers: Vec<watch::Follower>,
     pub(crate) invariants: Invariants,
     /// The state at the last check.
@@ -243,8 +264,7 @@ impl World {
         let wall = Timestamp::parse(START).expect("a constant");
         let now = Now { mono: Instant::ZERO, wall };
         let voters: Vec<MemberId> = (1..=members as u64).map(MemberId).collect();
-        let new =
-            |id: &MemberId| Member::new(*id, voters.clone(), Disk::new(settings.disk, settings.mutation), rng.fork());
+        let new = |id: &MemberId| Member::new(*id, voters.clone(), &settings, rng.fork());
         let members: Vec<Member> = voters.iter().map(new).collect();
         let network = Network::new(Rng::seeded(seed ^ NETWORK));
         let seen = coracle_store::Store::new(settings.store.clone()).view();
@@ -272,7 +292,6 @@ impl World {
             timers: DelayQueue::default(),
             flows: BTreeMap::new(),
             next_flow: 0,
-            waiting: request::Waiting::new(),
             followers: Vec::new(),
             invariants: Invariants::default(),
             seen,
@@ -286,8 +305,7 @@ impl World {
     /// A member that is in no group yet; it does not run.
     pub(crate) fn add_member(&mut self, id: MemberId) -> usize {
         let rng = self.rng.fork();
-        let disk = Disk::new(self.settings.disk, self.settings.mutation);
-        self.members.push(Member::new(id, Vec::new(), disk, rng));
+        self.members.push(Member::new(id, Vec::new(), &self.settings, rng));
         self.members.len() - 1
     }
 
@@ -343,9 +361,20 @@ impl World {
     }
 
     fn schedule_at(&mut self, at: Instant, event: Event) {
+        self.schedule_keyed(at, event);
+    }
+
+    /// The same for an event that may be cancelled.
+    fn schedule_keyed(&mut self, at: Instant, event: Event) -> EventKey {
+        let key = (at, self.next_event);
         self.work += usize::from(event.is_work());
-        self.events.insert((at, self.next_event), event);
+        self.events.insert(key, event);
         self.next_event += 1;
+        key
+    }
+
+    fn cancel(&mut self, key: EventKey) {
+        self.work -= usize::from(self.events.remove(&key).is_some_and(|event| event.is_work()));
     }
 
     /// How long something is on its way this time.
@@ -401,11 +430,13 @@ impl World {
     }
 
     fn happen(&mut self, event: Event) {
-        if let Some(until) = event.member().and_then(|m| self.members[m].paused)
-            && until > self.now.mono
-        {
-            return self.schedule_at(until, event);
+        match event.member().filter(|m| self.members[*m].is_behind(self.now.mono)) {
+            Some(member) => self.queue(member, event),
+            None => self.dispatch(event),
         }
+    }
+
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Brain { member, boot, input } => {
                 if boot == self.members[member].boot {
@@ -432,8 +463,9 @@ impl World {
             Event::Frames { follower, attempt, frames, closed } => self.frames(follower, attempt, &frames, closed),
             Event::Reconnect { node } => self.reconnect(&node),
             Event::Arrive(flow) => self.arrive(*flow),
-            Event::Resume { flow, resume } => self.resume(flow, resume),
-            Event::Deadline { flow } => self.deadline(flow),
+            Event::Resume { flow, waited } => self.resume(flow, waited),
+            Event::Deadline { flow, .. } => self.interrupt(flow, Interrupted::TimedOut),
+            Event::Unpause { member, boot, is_work } => self.unpause(member, boot, is_work),
             Event::Answer { node, agent, id, response } => self.answer_node(&node, agent, id, response),
             Event::Recorded { node, agent, success } => self.event_written(&node, agent, success),
             Event::Runtime { node, power, event, .. } => self.runtime_event(&node, power, event),

@@ -1,8 +1,7 @@
 //! Tests of a member between its start and the moment at which it has every acknowledged write.
 
-use std::sync::atomic::Ordering;
-
 use axum::body::Body;
+use coracle_engine::Published as _;
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use serde_json::json;
@@ -60,7 +59,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
         let member = Member::begin(&cluster.site, MemberId(1), None).unwrap();
         // The client begins when the member first takes itself for the only one, because it then skips the read barrier.
         let alone = async {
-            while !member.process.standing.alone.load(Ordering::Relaxed) {
+            while member.process.replica.readiness().needs_barrier() {
                 tokio::task::yield_now().await;
             }
         };

@@ -40,7 +40,7 @@ async fn reconcile(process: &Process, checker: &Mutex<Checker>, key: ObjectKey) 
         }
         write = step().1;
     }
-    if let Some(write) = write.filter(|_| *process.standing.leads.borrow())
+    if let Some(write) = write.filter(|_| *process.replica.leads.borrow())
         && !process.respond(write).await.is_success()
     {
         return Requeue::Retry;

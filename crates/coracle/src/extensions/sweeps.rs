@@ -8,9 +8,10 @@ use coracle_api::{ObjectKey, Status};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::aggregator::Sweep;
 use coracle_controllers::Watch;
+use coracle_engine::Answer;
 use futures_util::stream;
 
-use crate::process::{Answer, Process};
+use crate::process::Process;
 use crate::reconciler::Requeue;
 
 /// Runs until the member stops. It has one key, because one sweep covers all servers.
@@ -26,11 +27,11 @@ pub(crate) async fn run(process: Arc<Process>) {
 
 /// Returns the time to the next sweep, where one is needed.
 async fn sweep(process: &Process) -> Option<Duration> {
-    if !*process.standing.leads.borrow() {
+    if !*process.replica.leads.borrow() {
         return None;
     }
     // In the old view of a deposed leader, a namespace may be terminating that exists anew.
-    if process.view().count(&API_SERVICES, None) > 0 && process.read().await.is_err() {
+    if process.view().count(&API_SERVICES, None) > 0 && process.replica.read().await.is_err() {
         return Some(Sweep::PAUSE);
     }
     let mut sweep = Sweep::new(&process.options, process.view(), process.now().wall)?;

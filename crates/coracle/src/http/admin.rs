@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use coracle_api::{Reason, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_path;
-use coracle_engine::{ClusterRecord, MemberRecord, Wants};
+use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_store::View;
 use futures_util::stream;
@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 use super::request_body::RequestBody;
 use super::{body, method, passed_headers, query, upload};
 use crate::attendance::{CONTROL_PLANE_ROLE, WORKER_ROLE};
-use crate::brain::Message;
 use crate::join::{self, CA_PATH, JOIN_PATH};
 use crate::process::{Order, Process};
 use crate::settings;
@@ -48,8 +47,8 @@ pub(super) async fn serve(
     let mut request = Request::new(method(&parts.method)?, path, user.clone());
     request.headers = passed_headers(&parts.headers);
     let check = || check_path(&process.options, &process.view(), &request);
-    if !process.is_current() && (!WITHOUT_STATE.contains(&path) || check().is_err()) {
-        process.read().await?;
+    if !process.replica.is_current() && (!WITHOUT_STATE.contains(&path) || check().is_err()) {
+        process.replica.read().await?;
     }
     let user = check()?;
     match (path, &parts.method) {
@@ -221,7 +220,7 @@ async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result
         record.wants = wants;
         let gone = || Status::bad_request(format!("member {} was removed already", record.id.0));
         let transaction = record.update(&view).ok_or_else(gone)?;
-        if process.propose(transaction).await?.is_ok() {
+        if process.replica.propose(transaction).await?.is_ok() {
             tracing::info!(member = record.id.0, ?wants, "a member is to be something else");
             return follow_with_node(process, &record).await;
         }
@@ -233,7 +232,7 @@ async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result
 fn stop_soon(process: &Arc<Process>) {
     let process = Arc::clone(process);
     tokio::spawn(async move {
-        process.hand_over().await;
+        process.replica.hand_over().await;
         process.program.shutdown.cancel();
     });
 }
@@ -302,8 +301,8 @@ fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {
 /// Asks that the member of the query leads.
 async fn transfer_lead(process: &Process, parts: &Parts) -> Result<(), Status> {
     let member = named_member(&process.view(), parts)?;
-    let sent = process.brain.send(Message::TransferLead(member.id)).await;
-    sent.map_err(|_| Status::internal("the member is stopping"))
+    let sent = process.replica.brain.send(Input::TransferLead(member.id)).await;
+    sent.then_some(()).ok_or_else(|| Status::internal("the member is stopping"))
 }
 
 /// Refuses a client that is not in `system:masters`; `because` names the power that it would gain.

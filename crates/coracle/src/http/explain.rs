@@ -10,6 +10,7 @@ use coracle_api::name::path_segment_name;
 use coracle_api::resources::kind_of;
 use coracle_api::{Method, ObjectKey, Registry, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_request;
+use coracle_engine::Published as _;
 use coracle_store::View;
 use coracle_why::{Explanation, KINDS, Log, Members, Overview, Sight};
 use http::Response;
@@ -47,8 +48,8 @@ pub(super) async fn serve(
     if request.method != Method::Get {
         return Err(Status::method_not_allowed());
     }
-    let is_current = matches!(timeout(WAIT, process.read()).await, Ok(Ok(())));
-    let view = if is_current { process.view() } else { process.standing.quorum.last() };
+    let is_current = matches!(timeout(WAIT, process.replica.read()).await, Ok(Ok(())));
+    let view = if is_current { process.view() } else { process.replica.last_view() };
     let stale = (!is_current).then(|| "the newest state: no leader answers, so this is the last known one".to_owned());
     let caller = Caller { process, view, request };
     let answer = if path == WHY {

@@ -11,7 +11,8 @@ use futures_util::{Stream, StreamExt as _, stream};
 
 use super::request_body::{RequestBody, late, unreadable};
 use crate::images::{ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive};
-use crate::process::{Process, stopping};
+use crate::process::Process;
+use crate::replica::stopping;
 
 /// How many WebAssembly images a member receives at one time. Each is whole in memory, and further uploads wait.
 pub(crate) const IMAGE_UPLOADS_MAX: usize = 2;

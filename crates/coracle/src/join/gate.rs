@@ -42,7 +42,7 @@ impl Gate {
             serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
         // An invalid application must not spend a token.
         check(&asked)?;
-        process.read().await?;
+        process.replica.read().await?;
         token::spend(process, &asked.credential).await?;
         let record = list(process, &asked).await?;
         tracing::info!(member = record.id.0, name = record.name, "a machine joins the cluster");
@@ -87,7 +87,7 @@ async fn list(process: &Process, asked: &Application) -> Result<MemberRecord, St
         };
         let full = || Status::failure(403, Some(Reason::Forbidden), "the cluster has as many members as it can have");
         let transaction = record.create(&view).ok_or_else(full)?;
-        if process.propose(transaction).await?.is_ok() {
+        if process.replica.propose(transaction).await?.is_ok() {
             return Ok(record);
         }
         newer(process, &view).await;

@@ -38,7 +38,6 @@ use super::roster::Verdict;
 use super::snapshot::{PIECE_BYTES, StateId};
 use super::tied::Tied;
 use super::{MemberReport, SentSnapshot};
-use crate::brain::Message;
 use crate::http::fair::StreamPlace;
 use crate::http::request_body::RequestBody;
 use crate::http::{Trusted, body as http_body_of};
@@ -387,9 +386,11 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
     }
     match (request.method().clone(), request.uri().path()) {
         (Method::GET, "/status") => {
-            let (reply, status) = tokio::sync::oneshot::channel();
-            let _ = process.brain.send(Message::Status(reply)).await;
-            let status = status.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()))?;
+            let status = process
+                .replica
+                .status()
+                .await
+                .ok_or_else(|| (StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()))?;
             Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into() }))
         }
         (Method::GET, "/usage") => Ok(json(&process.nodes.usage.all())),
@@ -423,7 +424,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let state = tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
             let snapshot = SentSnapshot { from, message, mark, state };
-            if !snapshot.deliver(&process.brain).await {
+            if !snapshot.deliver(process.replica.brain.queue(coracle_engine::Priority::Ordinary)).await {
                 return Err((StatusCode::INTERNAL_SERVER_ERROR, "the state cannot be kept".to_owned()));
             }
             Ok(json(&()))

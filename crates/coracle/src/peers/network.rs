@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use coracle_engine::PeerMessage;
+use coracle_engine::{Input, PeerMessage};
 use coracle_raft::MemberId;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,6 @@ use tokio_util::sync::CancellationToken;
 use super::credentials::{self, CONTROL, Credentials};
 use super::frame;
 use super::roster::{Roster, Verdict};
-use crate::brain::Message;
 use crate::member::watched;
 use crate::process::Process;
 
@@ -326,13 +325,13 @@ impl Network {
                     *state.lost.lock().expect(UNBROKEN) = Some(tokio::time::Instant::now());
                     state.up.store(false, Ordering::Release);
                     tracing::info!(?to, why = %ended, "the connection to another member is lost");
-                    self.tell(Message::Unreachable(to)).await;
+                    self.tell(Input::Unreachable(to)).await;
                     if self.is_gone(to).await {
-                        self.tell(Message::Gone(to)).await;
+                        self.tell(Input::Gone(to)).await;
                     }
                 }
                 Err(Failure::Refused(Refused::Removed)) => {
-                    self.tell(Message::Peer(to, PeerMessage::Removed)).await;
+                    self.tell(Input::Peer(to, PeerMessage::Removed)).await;
                 }
                 Err(failure) => tracing::debug!(?to, %failure, "another member is not reached"),
             }
@@ -347,9 +346,9 @@ impl Network {
         self.links.lock().expect(UNBROKEN).remove(&to);
     }
 
-    async fn tell(&self, message: Message) {
+    async fn tell(&self, input: Input) {
         if let Some(process) = self.process() {
-            let _ = process.urgent.send(message).await;
+            process.replica.brain.send(input).await;
         }
     }
 
@@ -519,7 +518,7 @@ impl Network {
                 })?;
                 let verdict = self.roster.verdict(from, identity);
                 if verdict == Verdict::Known || (verdict == Verdict::Leaving && is_part_of_leaving(&message)) {
-                    self.tell(Message::Peer(from, message)).await;
+                    self.tell(Input::Peer(from, message)).await;
                 }
             }
         };

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use coracle_apiserver::{Proposed, Resume};
 use coracle_base::{Instant, Now, Rng};
-use coracle_engine::{ControlPlane, Input, NodeFeed, Output, PeerMessage, ProposalId, Restored, Settled, clock_jumped};
+use coracle_engine::{
+    ControlPlane, InboxOrder, Input, Interrupted, NodeFeed, Output, PeerMessage, Priority, ProposalId, Published,
+    QuorumLoss, Readiness, Restored, clock_jumped,
+};
 use coracle_raft::{MemberId, PersistId, ReadId};
 use coracle_store::{Store, View};
 
 use super::mutant::half;
-use super::request::{Flow, Origin, Proposer, timed_out, unavailable};
-use super::{Event, World};
+use super::request::{Flow, Origin, Proposer};
+use super::{Event, Settings, World};
 use crate::disk::Disk;
 use crate::invariants::Invariants;
 use crate::{Class, Mutation};
@@ -32,7 +34,7 @@ pub(crate) struct Member {
     /// The request that each proposal belongs to, and each read.
     proposals: BTreeMap<ProposalId, Proposer>,
     next_proposal: u64,
-    pub(super) reads: BTreeMap<ReadId, u64>,
+    reads: BTreeMap<ReadId, u64>,
     next_read: u64,
     /// The last durable batch, and the messages that wait for the disk.
     durable: PersistId,
@@ -54,16 +56,45 @@ pub(crate) struct Member {
     last_step: Option<Now>,
     /// Its process stands still until then.
     pub(super) paused: Option<Instant>,
+    /// The events that came during a pause.
+    urgent: VecDeque<Event>,
+    ordinary: VecDeque<Event>,
+    order: InboxOrder,
+    /// The view that it publishes until it serves.
+    empty: View,
+    mutation: Option<Mutation>,
+}
+
+impl Published for Member {
+    fn readiness(&self) -> Readiness {
+        let plane = self.plane.as_ref().expect("the member runs");
+        match (plane.readiness(), self.mutation) {
+            (Readiness::Starting, Some(Mutation::ServedTooEarly)) => Readiness::Current,
+            (readiness, _) => readiness,
+        }
+    }
+
+    fn view(&self) -> View {
+        self.serving_view().unwrap_or(&self.empty).clone()
+    }
+
+    fn last_view(&self) -> View {
+        self.plane.as_ref().expect("the member runs").view().clone()
+    }
+
+    fn quorum_loss(&self) -> Option<QuorumLoss> {
+        self.plane.as_ref()?.quorum_loss().cloned()
+    }
 }
 
 impl Member {
-    pub(crate) fn new(id: MemberId, voters: Vec<MemberId>, disk: Disk, rng: Rng) -> Self {
+    pub(crate) fn new(id: MemberId, voters: Vec<MemberId>, settings: &Settings, rng: Rng) -> Self {
         Self {
             id,
             boot: 0,
             plane: None,
             wakeup: None,
-            disk,
+            disk: Disk::new(settings.disk, settings.mutation),
             rng,
             voters,
             proposals: BTreeMap::new(),
@@ -83,6 +114,11 @@ impl Member {
             ahead: Duration::ZERO,
             last_step: None,
             paused: None,
+            urgent: VecDeque::new(),
+            ordinary: VecDeque::new(),
+            order: InboxOrder::default(),
+            empty: Store::new(settings.store.clone()).view(),
+            mutation: settings.mutation,
         }
     }
 
@@ -96,12 +132,12 @@ impl Member {
         self.plane.is_some()
     }
 
-    /// Whether it answers requests.
+    /// Whether it has caught up since its start.
     pub(crate) fn is_serving(&self) -> bool {
         self.serving
     }
 
-    /// Its view, while it answers requests.
+    /// Its view, once it has caught up since its start.
     pub(crate) fn serving_view(&self) -> Option<&View> {
         self.plane.as_ref().filter(|_| self.serving).map(ControlPlane::view)
     }
@@ -128,6 +164,26 @@ impl Member {
         self.next_read += 1;
         self.reads.insert(id, flow);
         id
+    }
+
+    /// The requests that wait for a read or a proposal.
+    pub(super) fn waiting_flows(&self) -> Vec<u64> {
+        self.reads.values().chain(self.proposals.values().map(|(flow, _)| flow)).copied().collect()
+    }
+
+    /// Drops the reads and proposals of a request.
+    pub(super) fn forget_waits(&mut self, flow: u64) {
+        self.reads.retain(|_, waiting| *waiting != flow);
+        self.proposals.retain(|_, (waiting, _)| *waiting != flow);
+    }
+
+    /// Whether a new event must wait: the member is paused, or has not worked off its last pause.
+    pub(super) fn is_behind(&self, now: Instant) -> bool {
+        self.paused.is_some_and(|until| until > now) || !self.urgent.is_empty() || !self.ordinary.is_empty()
+    }
+
+    fn backlog(&mut self, priority: Priority) -> &mut VecDeque<Event> {
+        if priority == Priority::Urgent { &mut self.urgent } else { &mut self.ordinary }
     }
 }
 
@@ -177,18 +233,17 @@ impl World {
         member.held.clear();
         member.durable = PersistId(0);
         member.paused = None;
+        let backlog: Vec<Event> = member.urgent.drain(..).chain(member.ordinary.drain(..)).collect();
         member.looking &= alone;
         let mut rng = member.rng.fork();
         let lost = member.disk.crash(&mut rng);
         self.totals.add(Class::TornWrites, u64::from(lost > 0));
         self.totals.add(Class::LostWrites, lost.saturating_sub(1));
-        let lost: Vec<u64> = self.flows.iter().filter(|(_, flow)| flow.member == m).map(|(id, _)| *id).collect();
-        for flow in lost {
-            self.waiting.remove(&flow);
-            if let Some(flow) = self.flows.remove(&flow) {
-                self.connection_lost(flow);
-            }
+        // The senders of waiting messages and snapshots learn of the end.
+        for event in backlog {
+            self.schedule(Duration::ZERO, event);
         }
+        self.requests_lost(m);
         self.streams_lost(m);
         if !alone {
             self.nodes_go_elsewhere(m);
@@ -203,14 +258,26 @@ impl World {
         }
     }
 
-    fn connection_lost(&mut self, flow: Flow) {
-        match &flow.origin {
-            Origin::Test(ticket) => self.history.end(self.now.mono, *ticket, crate::history::Outcome::Unknown),
-            Origin::Brain(..) => {}
-            Origin::Node { .. } | Origin::Follower { .. } => {
-                self.answer(flow.origin, unavailable("the connection was lost").into());
-            }
+    /// An event waits until its member goes on. Each waiting event has one [`Event::Unpause`].
+    pub(super) fn queue(&mut self, m: usize, event: Event) {
+        let member = &mut self.members[m];
+        let (boot, is_work, until) = (member.boot, event.is_work(), member.paused.unwrap_or_default());
+        member.backlog(event.priority()).push_back(event);
+        self.schedule_at(until.max(self.now.mono), Event::Unpause { member: m, boot, is_work });
+    }
+
+    /// A member takes the next event of its backlog, unless it was paused again.
+    pub(super) fn unpause(&mut self, m: usize, boot: u64, is_work: bool) {
+        let Member { urgent, ordinary, order, paused, boot: current, .. } = &mut self.members[m];
+        if boot != *current {
+            return;
         }
+        if let Some(until) = paused.filter(|until| *until > self.now.mono) {
+            return self.schedule_at(until, Event::Unpause { member: m, boot, is_work });
+        }
+        let next =
+            order.next(|queue| if queue == Priority::Urgent { urgent.pop_front() } else { ordinary.pop_front() });
+        self.dispatch(next.expect("an event waits"));
     }
 
     /// A member's clocks: they run as the world's do, and its wall clock may be wrong.
@@ -230,17 +297,17 @@ impl World {
     }
 
     fn step_plane(&mut self, m: usize, now: Now, input: Input) {
-        let early = self.is_wrong(Mutation::ServedTooEarly);
         let Member { plane: Some(plane), wakeup, .. } = &mut self.members[m] else { return };
         let outputs = plane.step(now, input);
-        let current = plane.is_current() || early;
         *wakeup = plane.next_wakeup();
         for output in outputs {
             self.carry_out(m, output);
         }
-        if current && !std::mem::replace(&mut self.members[m].serving, true) {
+        if self.members[m].readiness() != Readiness::Starting && !std::mem::replace(&mut self.members[m].serving, true)
+        {
             self.serve(m);
         }
+        self.interrupt_without_quorum(m);
     }
 
     /// The member has everything that was acknowledged: nodes and clients are let in.
@@ -277,25 +344,26 @@ impl World {
             },
             Output::SendSnapshot { to, message, mark } => self.send_state(m, to, message, mark.index),
             Output::Settled(id, settled) => {
-                let Some(from) = self.members[m].proposals.remove(&id) else { return };
-                let outcome = match settled {
-                    Settled::Applied(outcome) => Proposed::Settled(outcome),
-                    Settled::NotLeader => return self.not_led(from),
-                    Settled::Busy => Proposed::Unsettled(unavailable("too many changes wait for the log; try again")),
-                    Settled::DiskFull => unreachable!("a simulated disk reports no reserve"),
-                    Settled::Unknown => Proposed::Unsettled(timed_out()),
-                };
-                self.settled(from, outcome);
+                if let Some(from) = self.members[m].proposals.remove(&id) {
+                    self.settled(from, settled);
+                }
             }
             Output::Readable(id) => {
                 if let Some(flow) = self.members[m].reads.remove(&id) {
-                    self.schedule(Duration::ZERO, Event::Resume { flow, resume: Resume::Start });
+                    self.readable(flow);
                 }
             }
             Output::Unreadable(id) => {
                 if let Some(flow) = self.members[m].reads.remove(&id) {
-                    self.finish(flow, timed_out().into());
+                    self.interrupt(flow, Interrupted::TimedOut);
                 }
+            }
+            Output::CheckLinks(others) => {
+                let down = others.into_iter().filter(|other| !self.is_linked(self.members[m].id, *other));
+                self.tell_member(
+                    m,
+                    Input::LinksDown(down.map(|other| (other, format!("member-{}", other.0))).collect()),
+                );
             }
             Output::Prepare { id, term, request } => {
                 let flow = Flow::new(Origin::Brain(m, boot, id), Some(term), request).via(m);
@@ -315,6 +383,12 @@ impl World {
             Output::Leader(_) => {}
             other => panic!("an output that this driver does not know: {other:?}"),
         }
+    }
+
+    /// Whether a member has a connection to another. A connection needs both directions.
+    fn is_linked(&self, from: MemberId, to: MemberId) -> bool {
+        let runs = self.members.iter().any(|member| member.id == to && member.is_running());
+        runs && !self.network.is_cut(from, to) && !self.network.is_cut(to, from)
     }
 
     /// Sends a message as the network lets it.

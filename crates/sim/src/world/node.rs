@@ -5,14 +5,14 @@ use std::time::Duration;
 use coracle_api::resources::NODES;
 use coracle_api::{ObjectKey, Request, Response, Revision, WatchEvent};
 use coracle_base::Instant;
-use coracle_engine::Input as BrainInput;
+use coracle_engine::{Input as BrainInput, unavailable};
 use coracle_node::fake::FakeRuntime;
 use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_store::View;
 
 use super::event_writer::EventWriter;
-use super::request::{Flow, Origin, unavailable};
+use super::request::{Flow, Origin};
 use super::{Event, World};
 use crate::disk::{LATENCY, latency};
 

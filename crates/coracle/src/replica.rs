@@ -1,0 +1,286 @@
+//! A member's replica of the state, as other threads see it: the brain's published values, reads and proposals.
+//!
+//! The machines of `coracle-engine` decide what a read or a proposal waits for. This file only waits.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use coracle_api::Status;
+use coracle_base::{Instant, Now};
+use coracle_engine::{
+    ControlPlane, Input, Interrupted, Proposal, Published, QuorumLoss, Readiness, Settled, Wait, Waited,
+};
+use coracle_raft::MemberId;
+use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::brain::{self, Message};
+use crate::clock::Clock;
+
+/// How long a member that stops waits for another one to lead.
+const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
+
+/// The result of apply, or the answer to give without one.
+type Proposed = Result<Result<Applied, Refused>, Status>;
+
+/// The handle to a member's brain.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    pub(crate) clock: Clock,
+    pub(crate) brain: brain::Sender,
+    /// The published views. Empty until the member is current, and closed when its brain ends.
+    pub(crate) views: watch::Receiver<View>,
+    /// Whether this member leads and its controllers run.
+    pub(crate) leads: watch::Receiver<bool>,
+    /// Cancelled when this member stops.
+    pub(crate) shutdown: CancellationToken,
+    readiness: AtomicU8,
+    quorum_loss: watch::Sender<Option<QuorumLoss>>,
+    last: watch::Sender<Last>,
+}
+
+/// The newest state of a member, whether or not it has heard a leader since its start.
+#[derive(Debug)]
+struct Last {
+    view: View,
+    leader: Option<MemberId>,
+    voters: Vec<MemberId>,
+}
+
+/// The brain's ends of the channels that close with it.
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    views: watch::Sender<View>,
+    leads: watch::Sender<bool>,
+}
+
+impl Publisher {
+    /// Publishes the state of the control plane after a step.
+    pub(crate) fn publish(&self, replica: &Replica, plane: &ControlPlane) {
+        let leads = plane.is_leading();
+        self.leads.send_if_modified(|current| std::mem::replace(current, leads) != leads);
+        let loss = plane.quorum_loss();
+        replica.quorum_loss.send_if_modified(|current| std::mem::replace(current, loss.cloned()).as_ref() != loss);
+        replica.last.send_if_modified(|last| {
+            follow(&mut last.view, plane.view());
+            last.leader = plane.leader();
+            last.voters.clone_from(&plane.membership().voters);
+            // Nothing waits for this value.
+            false
+        });
+        if let Some(view) = plane.current_view() {
+            self.views.send_if_modified(|current| follow(current, view));
+        }
+        // The readiness lets requests skip the read barrier, so it follows the view.
+        replica.readiness.store(plane.readiness() as u8, Ordering::Release);
+    }
+}
+
+/// Replaces a view of another revision, and returns whether it did.
+fn follow(current: &mut View, newest: &View) -> bool {
+    let changed = current.revision() != newest.revision();
+    if changed {
+        *current = newest.clone();
+    }
+    changed
+}
+
+impl Published for Replica {
+    fn readiness(&self) -> Readiness {
+        let stored = self.readiness.load(Ordering::Acquire);
+        [Readiness::Current, Readiness::Alone]
+            .into_iter()
+            .find(|one| *one as u8 == stored)
+            .unwrap_or(Readiness::Starting)
+    }
+
+    fn view(&self) -> View {
+        Self::view(self)
+    }
+
+    fn last_view(&self) -> View {
+        self.last.borrow().view.clone()
+    }
+
+    fn quorum_loss(&self) -> Option<QuorumLoss> {
+        self.quorum_loss.borrow().clone()
+    }
+}
+
+impl Replica {
+    /// The replica of a brain that has not stepped yet.
+    pub(crate) fn new(clock: Clock, brain: brain::Sender, shutdown: CancellationToken) -> (Self, Publisher) {
+        let empty = Store::new(StoreOptions::default()).view();
+        let (views, leads) = (watch::channel(empty.clone()), watch::channel(false));
+        let replica = Self {
+            clock,
+            brain,
+            views: views.1,
+            leads: leads.1,
+            shutdown,
+            readiness: AtomicU8::new(Readiness::Starting as u8),
+            quorum_loss: watch::Sender::new(None),
+            last: watch::Sender::new(Last { view: empty, leader: None, voters: Vec::new() }),
+        };
+        (replica, Publisher { views: views.0, leads: leads.0 })
+    }
+
+    /// The time.
+    pub(crate) fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// The newest published view.
+    pub(crate) fn view(&self) -> View {
+        self.views.borrow().clone()
+    }
+
+    /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty until then.
+    pub(crate) fn is_current(&self) -> bool {
+        self.readiness() != Readiness::Starting
+    }
+
+    /// The leader that this member knows of, and the voters.
+    pub(crate) fn leader_and_voters(&self) -> (Option<MemberId>, Vec<MemberId>) {
+        let last = self.last.borrow();
+        (last.leader, last.voters.clone())
+    }
+
+    /// The member's Raft status; `None` when its brain has ended.
+    pub(crate) async fn status(&self) -> Option<coracle_raft::Status> {
+        let (reply, status) = oneshot::channel();
+        self.brain.send(Message::Status(reply)).await;
+        status.await.ok()
+    }
+
+    /// Transfers the leadership before this member stops, and waits at most a second for it. That spares the cluster an election timeout.
+    pub(crate) async fn hand_over(&self) {
+        let mut leads = self.leads.clone();
+        let has_heir = |status: coracle_raft::Status| {
+            status.peers.iter().any(|peer| peer.active && status.membership.voters.contains(&peer.id))
+        };
+        if !*leads.borrow() || self.shutdown.is_cancelled() || !self.status().await.is_some_and(has_heir) {
+            return;
+        }
+        if self.brain.send(Input::HandOver).await {
+            let _ = tokio::time::timeout(HAND_OVER_WAIT, leads.wait_for(|leads| !*leads)).await;
+        }
+    }
+
+    /// Waits until the view has everything that was acknowledged before now.
+    pub(crate) async fn read(&self) -> Result<(), Status> {
+        if !self.readiness().needs_barrier() {
+            return Ok(());
+        }
+        self.barrier().await.map_err(|why| why.read_status())
+    }
+
+    /// Proposes a transaction once.
+    pub(crate) async fn propose(&self, transaction: Transaction) -> Proposed {
+        self.finish(Proposal::once(self, self.now().mono, transaction)).await
+    }
+
+    /// Proposes a transaction, and again when it certainly had no effect.
+    pub(crate) async fn propose_to_a_leader(&self, transaction: Transaction) -> Proposed {
+        self.finish(Proposal::retrying(self, self.now().mono, transaction)).await
+    }
+
+    async fn finish(&self, (mut proposal, mut step): (Proposal, ControlFlow<Proposed, Wait>)) -> Proposed {
+        loop {
+            step = match step {
+                ControlFlow::Continue(wait) => proposal.resume(self, self.wait(wait).await),
+                ControlFlow::Break(result) => return result,
+            };
+        }
+    }
+
+    /// Carries out the wait of a request or a proposal.
+    pub(crate) async fn wait(&self, wait: Wait) -> Waited {
+        match wait {
+            Wait::Read => Waited::Read(self.barrier().await),
+            Wait::Submit { transaction, until } => {
+                let submitted = self.submit(transaction).await;
+                Waited::Submitted(self.outcome(submitted, until).await)
+            }
+            Wait::SubmitAll { transactions, until } => {
+                let mut submitted = Vec::with_capacity(transactions.len());
+                for transaction in transactions {
+                    submitted.push(self.submit(transaction).await);
+                }
+                let mut outcomes = Vec::with_capacity(submitted.len());
+                for one in submitted {
+                    outcomes.push(self.outcome(one, until).await);
+                }
+                Waited::SubmittedAll(outcomes)
+            }
+            Wait::Revision { revision, until } => {
+                let mut views = self.views.clone();
+                let reached = self.clock.timeout_at(until, views.wait_for(|view| view.revision() >= revision)).await;
+                Waited::Revision { reached: matches!(reached, Some(Ok(_))) }
+            }
+        }
+    }
+
+    async fn barrier(&self) -> Result<(), Interrupted> {
+        let (reply, readable) = oneshot::channel();
+        if !self.brain.send(Message::Read(reply)).await {
+            return Err(Interrupted::Closed);
+        }
+        tokio::select! {
+            readable = readable => readable.unwrap_or(Err(Interrupted::Stopped)),
+            lost = self.quorum_lost() => Err(lost),
+            () = self.shutdown.cancelled() => Err(Interrupted::Stopped),
+        }
+    }
+
+    /// `None`: the brain has ended.
+    async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<Settled>> {
+        let (reply, outcome) = oneshot::channel();
+        self.brain.send(Message::Submit(transaction, reply)).await.then_some(outcome)
+    }
+
+    async fn outcome(
+        &self,
+        submitted: Option<oneshot::Receiver<Settled>>,
+        until: Instant,
+    ) -> Result<Settled, Interrupted> {
+        let outcome = submitted.ok_or(Interrupted::Closed)?;
+        tokio::select! {
+            biased;
+            outcome = self.clock.timeout_at(until, outcome) => {
+                outcome.ok_or(Interrupted::TimedOut)?.map_err(|_| Interrupted::Stopped)
+            }
+            lost = self.quorum_lost() => Err(lost),
+        }
+    }
+
+    /// Waits until this member reaches no majority.
+    async fn quorum_lost(&self) -> Interrupted {
+        let mut losses = self.quorum_loss.subscribe();
+        // The sender lives as long as `self`, so the wait cannot fail.
+        let loss = losses.wait_for(Option::is_some).await.ok().and_then(|loss| loss.clone());
+        loss.map_or(Interrupted::Stopped, Interrupted::QuorumLost)
+    }
+}
+
+/// The answer of a member that stops, to a request that has changed nothing.
+pub(crate) fn stopping() -> Status {
+    Interrupted::Closed.read_status()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_that_a_stopping_member_has_taken_is_not_offered_a_retry() {
+        let (brain, mut inbox) = brain::Inbox::open();
+        let (replica, _) = Replica::new(Clock::system(), brain, CancellationToken::new());
+        let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async { drop(inbox.recv().await) });
+        let status = proposed.expect_err("the brain has ended");
+        assert_eq!(status.code, 504);
+        assert!(status.details.is_none());
+    }
+}

@@ -1,0 +1,98 @@
+//! Notices that a member reaches no majority, so that it can tell its clients at once.
+//!
+//! Otherwise each request would time out waiting for a leader, and a laptop's owner could not see its running pods.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_base::Instant;
+use coracle_raft::MemberId;
+
+/// How often a member without a leader checks its links to the voters.
+const CHECK_EVERY: Duration = Duration::from_millis(150);
+/// How often a member with a leader checks its link to the leader.
+const LED_CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How many checks in a row find no majority before requests are refused: an election in a healthy group takes less.
+const CHECKS: u32 = 4;
+
+/// The state of a member that reaches no majority of the voters. Its text names the voters that do not answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumLoss {
+    missing: Arc<[String]>,
+}
+
+impl QuorumLoss {
+    pub(crate) fn without(names: impl IntoIterator<Item = String>) -> Self {
+        Self { missing: names.into_iter().collect() }
+    }
+}
+
+impl fmt::Display for QuorumLoss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = if self.missing.len() == 1 { "does" } else { "do" };
+        write!(f, "no majority of the members is there: {} {verb} not answer", self.missing.join(", "))
+    }
+}
+
+/// Decides from the driver's links whether a majority is reachable.
+#[derive(Debug, Default)]
+pub(crate) struct QuorumMonitor {
+    leader: Option<MemberId>,
+    voters: Vec<MemberId>,
+    /// When the next check is due. A leader needs none, because Raft makes it step down without a majority.
+    due: Option<Instant>,
+    /// The checks in a row that found no majority.
+    failed: u32,
+    loss: Option<QuorumLoss>,
+}
+
+impl QuorumMonitor {
+    pub(crate) fn loss(&self) -> Option<&QuorumLoss> {
+        self.loss.as_ref()
+    }
+
+    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Takes the group after a step. Returns the members whose links the driver must check, if a check is due.
+    pub(crate) fn step(
+        &mut self,
+        now: Instant,
+        me: MemberId,
+        leader: Option<MemberId>,
+        voters: &[MemberId],
+    ) -> Option<Vec<MemberId>> {
+        if self.leader != leader || self.voters != voters {
+            (self.leader, self.voters) = (leader, voters.to_vec());
+            self.due = (leader != Some(me) && voters.iter().any(|voter| *voter != me)).then_some(now);
+            // A request that follows the new leader's first state must not meet the old verdict.
+            if leader.is_some() || self.due.is_none() {
+                (self.failed, self.loss) = (0, None);
+            }
+        }
+        self.due.filter(|due| *due <= now)?;
+        self.due = Some(now + CHECK_EVERY);
+        let outgoing_leader = leader.filter(|leader| !voters.contains(leader));
+        Some(voters.iter().copied().chain(outgoing_leader).filter(|member| *member != me).collect())
+    }
+
+    /// Takes the members without a link, and their names. Returns whether this check made the loss certain.
+    pub(crate) fn checked(&mut self, now: Instant, mut down: Vec<(MemberId, String)>) -> bool {
+        let Some(due) = &mut self.due else { return false };
+        // A learner starts no election, so it keeps a lost leader. Only the link shows the loss.
+        let is_led = self.leader.is_some_and(|leader| down.iter().all(|(member, _)| *member != leader));
+        if is_led {
+            *due = now + LED_CHECK_EVERY;
+        }
+        down.retain(|(member, _)| self.voters.contains(member));
+        let has_majority = is_led || down.len() * 2 < self.voters.len();
+        self.failed = if has_majority { 0 } else { self.failed.saturating_add(1) };
+        self.loss = (self.failed >= CHECKS).then(|| QuorumLoss::without(down.into_iter().map(|(_, name)| name)));
+        self.failed == CHECKS
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,82 @@
+//! What a member may answer from its own state, and which requests must first pass the read barrier.
+
+use coracle_api::{Method, Request};
+use coracle_apiserver::ServerOptions;
+use coracle_apiserver::rbac::check_request;
+use coracle_store::View;
+
+use crate::QuorumLoss;
+
+/// How far a member's published view can be trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// The member may lack writes that were acknowledged before its start. It publishes the view of an empty store.
+    Starting,
+    /// The view has every write from before the start. Other members may have acknowledged newer ones.
+    Current,
+    /// The member is current and the only one, so its view is always the newest.
+    Alone,
+}
+
+impl Readiness {
+    /// Whether a linearizable read needs [`crate::Input::Read`].
+    pub fn needs_barrier(self) -> bool {
+        self != Self::Alone
+    }
+}
+
+/// What a driver has published of its [`crate::ControlPlane`]. Each call returns the newest value.
+///
+/// The driver publishes a view before the readiness that describes it, and the machines read the readiness first.
+pub trait Published {
+    /// [`crate::ControlPlane::readiness`].
+    fn readiness(&self) -> Readiness;
+    /// [`crate::ControlPlane::current_view`], or the view of an empty store until there is one.
+    fn view(&self) -> View;
+    /// [`crate::ControlPlane::view`], which may lack acknowledged writes.
+    fn last_view(&self) -> View;
+    /// [`crate::ControlPlane::quorum_loss`].
+    fn quorum_loss(&self) -> Option<QuorumLoss>;
+}
+
+/// When a request passes the read barrier, after which the view has every earlier acknowledged write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Barrier {
+    /// The request runs on any view.
+    Never,
+    /// Before the request runs.
+    First,
+    /// The request first runs on any view. If it yields one transaction, the preconditions check its assumptions at its position
+    /// in the log. After a refusal it runs on a view that includes that position. Any other result is dropped, and the request
+    /// runs again behind the barrier.
+    ///
+    /// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as the view. kube-apiserver has the
+    /// same lag from its watches.
+    UnlessProposed,
+}
+
+impl Barrier {
+    /// The barrier of a client's request.
+    pub(crate) fn of(request: &Request, options: &ServerOptions, member: &impl Published) -> Self {
+        // Only the authorization of these requests can depend on the state.
+        let is_stateless = || matches!(request.path.as_str(), "/livez" | "/healthz" | "/version");
+        match member.readiness() {
+            Readiness::Alone => Self::Never,
+            Readiness::Starting if is_stateless() && check_request(options, &member.view(), request).is_ok() => {
+                Self::Never
+            }
+            // The empty view was never the cluster's state, so it does not even answer `resourceVersion=0`.
+            Readiness::Starting => Self::First,
+            Readiness::Current if is_stateless() => Self::Never,
+            Readiness::Current => match request.method {
+                Method::Post | Method::Put | Method::Patch | Method::Delete => Self::UnlessProposed,
+                Method::Get | Method::Head if has_resource_version(request) => Self::Never,
+                _ => Self::First,
+            },
+        }
+    }
+}
+
+fn has_resource_version(request: &Request) -> bool {
+    request.query.iter().find(|(name, _)| name == "resourceVersion").is_some_and(|(_, value)| !value.is_empty())
+}

@@ -1,0 +1,203 @@
+//! The path of a request through a member: the read barrier, the API server, and the proposals that come of it.
+//!
+//! Every driver steps a [`RequestHandler`] for each request, on any thread. The handler decides, and the driver only waits.
+
+mod proposal;
+mod wait;
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::{Method, Request, Response, Status};
+use coracle_apiserver::{
+    Callout, Heartbeats, Listing, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher,
+};
+use coracle_base::{Now, Rng};
+
+use crate::readiness::{Barrier, Published};
+
+pub use proposal::Proposal;
+pub use wait::{Interrupted, Wait, Waited, unavailable};
+
+/// How long a read waits for a revision that the member has not reached (Kubernetes' own three seconds).
+const REVISION_WAIT: Duration = Duration::from_secs(3);
+
+/// The API server's final result for a request.
+#[derive(Debug)]
+pub enum Answer {
+    /// A whole response.
+    Response(Response),
+    /// A large list, written as it is sent.
+    List(Box<Listing>),
+    /// A stream of watch events.
+    Watch(Box<Watcher>),
+    /// A byte stream to or from a pod.
+    Tunnel(TunnelSpec),
+}
+
+impl Answer {
+    /// The whole response, for a caller that takes no stream. A stream becomes 400.
+    pub fn into_response(self) -> Response {
+        match self {
+            Self::Response(response) => response,
+            Self::List(listing) => listing.into_response(),
+            Self::Watch(_) | Self::Tunnel(_) => Status::bad_request("streams are not served here").into(),
+        }
+    }
+}
+
+/// What the driver does next for a request.
+#[derive(Debug)]
+pub enum Step {
+    /// The request is over.
+    Done(Answer),
+    /// Wait for the member, and resume the handler with the result.
+    Wait(Wait),
+    /// Ask the world, and resume the handler with [`Waited::Called`] or [`Waited::Webhooks`].
+    Call(Callout),
+}
+
+/// One request on its way through a member.
+#[derive(Debug)]
+pub struct RequestHandler {
+    machine: RequestMachine,
+    /// The term of the lead whose controller makes the request.
+    term: Option<u64>,
+    /// Whether a member without a majority may answer from its last state.
+    accepts_stale: bool,
+    /// The transaction under way.
+    proposal: Option<Proposal>,
+}
+
+impl RequestHandler {
+    /// Starts a request. `term` is that of [`crate::Output::Prepare`], and `None` for a client. `rng` gives uids and generated names.
+    pub fn start(
+        member: &impl Published,
+        (options, heartbeats): (&Arc<ServerOptions>, &Heartbeats),
+        now: Now,
+        request: Request,
+        term: Option<u64>,
+        rng: Rng,
+    ) -> (Self, Step) {
+        // A leader's view is current, and apply refuses the transactions of a past term.
+        let barrier = if term.is_some() { Barrier::Never } else { Barrier::of(&request, options, member) };
+        let accepts_stale = barrier == Barrier::First && is_read_by_person(&request);
+        let again = (barrier == Barrier::UnlessProposed).then(|| request.clone());
+        let new = |request| {
+            RequestMachine::new(Arc::clone(options), request, rng.clone()).with_heartbeats(heartbeats.clone())
+        };
+        let mut handler = Self { machine: new(request), term, accepts_stale, proposal: None };
+        if barrier == Barrier::First {
+            return (handler, Step::Wait(Wait::Read));
+        }
+        let next = handler.machine.advance(&member.view(), now, Resume::Start);
+        let step = match again {
+            Some(request) if !matches!(next, Next::Propose(_)) => {
+                handler.machine = new(request);
+                Step::Wait(Wait::Read)
+            }
+            _ => handler.follow(member, now, next),
+        };
+        (handler, step)
+    }
+
+    /// Takes the result of the last step.
+    ///
+    /// # Panics
+    ///
+    /// After [`Step::Done`], or with a result that the last step did not ask for: that is a defect of the driver.
+    pub fn resume(&mut self, member: &impl Published, now: Now, waited: Waited) -> Step {
+        if let Some(proposal) = &mut self.proposal {
+            let step = proposal.resume(member, waited);
+            return self.proposed(member, now, step);
+        }
+        let resume = match waited {
+            Waited::Read(Ok(())) => Resume::Start,
+            Waited::Read(Err(why)) => {
+                let refusal = || Answer::Response(why.read_status().into());
+                return Step::Done(self.answer_from_last(member, now).unwrap_or_else(refusal));
+            }
+            Waited::Submitted(_) => panic!("a request without a proposal was resumed with an outcome"),
+            Waited::SubmittedAll(outcomes) => {
+                let outcomes = outcomes.into_iter().map(|outcome| proposal::result(member, outcome));
+                Resume::SettledAll(
+                    outcomes.map(|result| result.map_or_else(Proposed::Unsettled, Proposed::Settled)).collect(),
+                )
+            }
+            Waited::Revision { reached: true } => Resume::Reached,
+            Waited::Revision { reached: false } => Resume::NotReached,
+            Waited::Called(result) => Resume::Called(result),
+            Waited::Webhooks(outcomes) => Resume::Answered(outcomes),
+        };
+        self.advance(member, now, resume)
+    }
+
+    fn advance(&mut self, member: &impl Published, now: Now, resume: Resume) -> Step {
+        // The handler keeps no view: across a wait it would keep every replaced object in memory.
+        let next = self.machine.advance(&member.view(), now, resume);
+        self.follow(member, now, next)
+    }
+
+    fn follow(&mut self, member: &impl Published, now: Now, next: Next) -> Step {
+        match next {
+            Next::Respond(response) => Step::Done(Answer::Response(response)),
+            Next::List(listing) => Step::Done(Answer::List(listing)),
+            Next::Watch(watcher) => Step::Done(Answer::Watch(watcher)),
+            Next::Tunnel(tunnel) => Step::Done(Answer::Tunnel(tunnel)),
+            Next::Call(callout) => Step::Call(callout),
+            Next::WaitFor(revision) => Step::Wait(Wait::Revision { revision, until: now.mono + REVISION_WAIT }),
+            Next::Propose(mut transaction) => {
+                transaction.term = self.term;
+                let (proposal, step) = Proposal::retrying(member, now.mono, transaction);
+                self.proposal = Some(proposal);
+                self.proposed(member, now, step)
+            }
+            Next::ProposeAll(mut transactions) => {
+                if let Some(loss) = member.quorum_loss() {
+                    let refusals = transactions.iter().map(|_| Proposed::Unsettled(wait::refused(&loss)));
+                    return self.advance(member, now, Resume::SettledAll(refusals.collect()));
+                }
+                for transaction in &mut transactions {
+                    transaction.term = self.term;
+                }
+                Step::Wait(Wait::SubmitAll { transactions, until: now.mono + proposal::PROPOSAL_WAIT })
+            }
+        }
+    }
+
+    fn proposed(&mut self, member: &impl Published, now: Now, step: proposal::Step) -> Step {
+        match step {
+            ControlFlow::Continue(wait) => Step::Wait(wait),
+            ControlFlow::Break(result) => {
+                self.proposal = None;
+                self.advance(member, now, result.map_or_else(Resume::Unsettled, Resume::Settled))
+            }
+        }
+    }
+
+    /// Answers a person's read from the last state, with a warning. `None`: the request is no such read, or needs more than the state.
+    fn answer_from_last(&mut self, member: &impl Published, now: Now) -> Option<Answer> {
+        let loss = member.quorum_loss().filter(|_| self.accepts_stale)?;
+        self.machine.warn(format!("this is the last known state: {loss}"));
+        match self.machine.advance(&member.last_view(), now, Resume::Start) {
+            Next::Respond(response) => Some(Answer::Response(response)),
+            Next::List(listing) => Some(Answer::List(listing)),
+            // A command in a pod is no read, though newer clients ask for it with GET.
+            Next::Tunnel(log @ TunnelSpec::Log { .. }) => Some(Answer::Tunnel(log)),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a request is a read by a person. A controller must not act on stale state, but a person gets a warning.
+fn is_read_by_person(request: &Request) -> bool {
+    let agent = request.user_agent.as_deref().unwrap_or_default();
+    let by_hand = agent.starts_with("kubectl") || agent.starts_with("coracle/");
+    let in_namespace = request.path.strip_prefix("/api/v1/namespaces/").and_then(|path| path.split_once('/'));
+    let in_pod = in_namespace.and_then(|(_, path)| path.strip_prefix("pods/")?.split_once('/'));
+    matches!(request.method, Method::Get | Method::Head) && (by_hand || matches!(in_pod, Some((_, "log"))))
+}
+
+#[cfg(test)]
+mod tests;
