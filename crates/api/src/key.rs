@@ -7,7 +7,7 @@ use std::hash::{Hash, Hasher};
 use std::io::Write as _;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// An API group and version, as in `apps/v1`; the core group is empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl Gvk {
 }
 
 /// A group and the plural name of a resource: the storage key for all its versions.
-#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Eq, Serialize)]
 pub struct GroupResource {
     /// The group, empty for the core group.
     pub group: Cow<'static, str>,
@@ -127,9 +127,20 @@ pub struct ObjectKey {
     /// The resource.
     pub resource: GroupResource,
     /// The namespace, empty for cluster-scoped objects.
+    #[serde(deserialize_with = "shared_text")]
     pub namespace: Arc<str>,
     /// The name.
+    #[serde(deserialize_with = "shared_text")]
     pub name: Arc<str>,
+}
+
+/// A text that borrows from the input where the format allows it.
+#[derive(Deserialize)]
+pub(crate) struct Text<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
+
+/// serde's own `Arc<str>` allocates twice, and every member decodes the keys of every write.
+fn shared_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, D::Error> {
+    Text::deserialize(deserializer).map(|text| text.0.into())
 }
 
 impl ObjectKey {

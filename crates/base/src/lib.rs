@@ -1,4 +1,4 @@
-//! The words that every other crate shares: time as a value, seeded randomness, back-off, token buckets, timers, and the pieces of binary encodings.
+//! The words that every other crate shares: time as a value, seeded randomness, back-off, token buckets, timers, and the binary encoding.
 //!
 //! This crate reads no clock, no file, no socket and no generator of the operating system. A [`Now`] is always an
 //! argument, and an [`Rng`] always has a seed.

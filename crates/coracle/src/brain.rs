@@ -485,7 +485,7 @@ mod tests {
         let sound = Bytes::from(process.view().snapshot());
         for (state, decodes) in [(Bytes::from_static(b"damaged"), false), (sound, true)] {
             // Raft ignores this snapshot message, because all its fields are zero.
-            let message = coracle_raft::Message::decode(&[[1, 7].as_slice(), [0; 22].as_slice()].concat()).unwrap();
+            let message = coracle_raft::Message::decode(&[[2, 7].as_slice(), [0; 15].as_slice()].concat()).unwrap();
             let snapshot = SentSnapshot { from: MemberId(1), message, mark: SnapshotMark { index: 1, term: 1 }, state };
             assert_eq!(process.peers.send_snapshot(MemberId(2), snapshot).await, decodes);
         }

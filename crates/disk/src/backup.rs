@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_base::wire::{Damage, Reader, Writer};
+use coracle_base::wire::{self, Damage};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, Files, Machine};
@@ -50,7 +51,7 @@ impl std::fmt::Debug for BackupKey {
 }
 
 /// The part of a backup that is readable without its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHead {
     /// When it was saved.
     pub saved_at: Timestamp,
@@ -63,7 +64,7 @@ pub struct BackupHead {
     id: [u8; 16],
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Protection {
     /// By the keys of a file: where it was.
     KeyFile(String),
@@ -72,7 +73,7 @@ enum Protection {
 }
 
 /// The sealed part of a backup.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupContents {
     /// The index of the last entry that is in the state.
     pub index: u64,
@@ -145,8 +146,14 @@ pub struct BackupPieces {
 
 impl BackupPieces {
     fn new(head: &BackupHead, contents: BackupContents, sealer: Sealer) -> Self {
-        let head = head.encode();
-        Self { binding: binding(&head), head: Some(head.into()), plain: contents.encode().into(), number: 0, sealer }
+        let head = wire::encode(&(MAGIC, BackupHead::FORMAT, head));
+        Self {
+            binding: binding(&head),
+            head: Some(head.into()),
+            plain: wire::encode(&contents).into(),
+            number: 0,
+            sealer,
+        }
     }
 }
 
@@ -172,8 +179,8 @@ impl Iterator for BackupPieces {
 }
 
 impl BackupHead {
-    /// The layout of backups that this version writes, and the newest that it reads.
-    pub const FORMAT: u8 = 1;
+    /// The layout of backups that this version writes, and the only one that it reads.
+    pub const FORMAT: u8 = 2;
 
     /// The file of keys that the backup is sealed with, where it was; none for a passphrase.
     pub fn key_file(&self) -> Option<&Path> {
@@ -183,56 +190,17 @@ impl BackupHead {
         }
     }
 
-    fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::default();
-        w.signed(self.saved_at.as_nanos());
-        w.text(&self.version);
-        w.text(&self.cluster);
-        match &self.protection {
-            Protection::KeyFile(path) => {
-                w.byte(0);
-                w.text(path);
-            }
-            Protection::Passphrase(salt) => {
-                w.byte(1);
-                w.raw(salt);
-            }
-        }
-        w.raw(&self.id);
-        let fields = w.finish();
-        let mut w = Writer::default();
-        w.raw(MAGIC);
-        w.byte(Self::FORMAT);
-        w.bytes(&fields);
-        w.finish()
-    }
-
     /// The head of a file, its bytes, and the rest of the file.
     fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), Damage> {
-        let Some(behind_magic) = file.strip_prefix(MAGIC) else { return Err("it is no backup of a cluster".into()) };
-        let mut outer = Reader::new(behind_magic);
-        match outer.byte()? {
-            Self::FORMAT => {}
-            newer if newer > Self::FORMAT => {
-                return Err(format!("it was saved by a newer version of Coracle (format {newer})").into());
-            }
-            other => return Err(format!("it has no format that ever was: {other}").into()),
+        let bounded = &file[..file.len().min(HEAD_BYTES_MAX)];
+        let mut input = bounded.strip_prefix(MAGIC).ok_or("it is no backup of a cluster")?;
+        let format: u8 = wire::take(&mut input)?;
+        if format != Self::FORMAT {
+            let age = if format > Self::FORMAT { "a newer" } else { "an unreleased" };
+            return Err(format!("it was saved by {age} version of Coracle (format {format})").into());
         }
-        let fields = outer.bytes()?;
-        if fields.len() > HEAD_BYTES_MAX {
-            return Err("its head is too long".into());
-        }
-        let r = &mut Reader::new(fields);
-        let (saved_at, version, cluster) =
-            (Timestamp::from_nanos(r.signed()?), r.text()?.to_owned(), r.text()?.to_owned());
-        let protection = match r.byte()? {
-            0 => Protection::KeyFile(r.text()?.to_owned()),
-            1 => Protection::Passphrase(r.array()?),
-            other => return Err(format!("it is protected in a way that this version does not know: {other}").into()),
-        };
-        let head = Self { saved_at, version, cluster, protection, id: r.array()? };
-        r.finish()?;
-        let (bytes, rest) = file.split_at(file.len() - outer.rest().len());
+        let head = wire::take(&mut input)?;
+        let (bytes, rest) = file.split_at(bounded.len() - input.len());
         Ok((head, bytes, rest))
     }
 
@@ -258,32 +226,6 @@ impl BackupHead {
                 Sealer::open_file(&Machine, &file, false)
             }
         }
-    }
-}
-
-impl BackupContents {
-    fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::default();
-        w.number(self.index);
-        w.number(self.term);
-        w.list(&self.identity, |w, (name, text)| {
-            w.text(name);
-            w.text(text);
-        });
-        w.bytes(&self.state);
-        w.finish()
-    }
-
-    fn decode(plain: &[u8]) -> Result<Self, Damage> {
-        let r = &mut Reader::new(plain);
-        let contents = Self {
-            index: r.number()?,
-            term: r.number()?,
-            identity: r.list(|r| Ok((r.text()?.to_owned(), r.text()?.to_owned())))?,
-            state: Bytes::copy_from_slice(r.bytes()?),
-        };
-        r.finish()?;
-        Ok(contents)
     }
 }
 
@@ -357,7 +299,7 @@ fn open_contents(head: &[u8], mut rest: &[u8], sealer: &Sealer) -> Result<Backup
     if !rest.is_empty() {
         return Err(Unreadable::Longer(rest.len()));
     }
-    Ok(BackupContents::decode(&plain)?)
+    Ok(wire::decode(&plain)?)
 }
 
 /// The value that binds pieces to their head.

@@ -22,11 +22,9 @@ use crate::{Error, ErrorKind, Remedy};
 
 mod file;
 mod frame;
-mod records;
 
-use file::{CommitError, Contents, FORMAT, ReadError};
+use file::{CommitError, Contents, FORMAT, Head, ReadError};
 pub use file::{LogFile, LogLock};
-use records::Head;
 
 /// The folder of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";

@@ -2,12 +2,13 @@
 //!
 //! Plain data. A member is known by its connection, so no message names its sender.
 
-use coracle_base::Timestamp;
-use coracle_base::wire::{Damage, Reader, Writer};
+use coracle_base::wire::{self, Damage};
 use coracle_raft::{MemberId, Message};
-use coracle_store::{Entry, Transaction};
+use coracle_store::Transaction;
+use serde::{Deserialize, Serialize};
 
-const FORMAT: u8 = 1;
+/// The version of [`PeerMessage`] with all types in it.
+const FORMAT: u8 = 2;
 /// The longest message: an entry of one transaction is as large as a request's body, and others are cut before.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// How many transactions one message forwards, and how many heartbeats it carries.
@@ -17,7 +18,7 @@ const NODES_MAX: usize = 4096;
 const NODE_NAME_BYTES_MAX: usize = 253;
 
 /// A message from one member to another.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum PeerMessage {
     /// Consensus.
@@ -63,47 +64,7 @@ pub enum PeerMessage {
 impl PeerMessage {
     /// The bytes that travel, with a format version.
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::default();
-        w.byte(FORMAT);
-        match self {
-            Self::Raft(message) => {
-                w.byte(0);
-                w.raw(&message.encode());
-            }
-            Self::Forward { term, boot, transactions } => {
-                w.byte(1);
-                w.number(*term);
-                w.number(*boot);
-                w.list(transactions, |w, (number, _)| w.number(*number));
-                let transactions = transactions.iter().map(|(_, transaction)| transaction.clone()).collect();
-                w.raw(&Entry { time: Timestamp::EPOCH, transactions }.encode());
-            }
-            Self::Forwarded { boot, term, index, positions } => {
-                w.byte(2);
-                for number in [*boot, *term, *index] {
-                    w.number(number);
-                }
-                w.list(positions, |w, (number, position)| {
-                    w.number(*number);
-                    w.number(*position);
-                });
-            }
-            Self::Declined { boot, numbers } => {
-                w.byte(3);
-                w.number(*boot);
-                w.list(numbers, |w, number| w.number(*number));
-            }
-            Self::Heartbeat { nodes } => {
-                w.byte(4);
-                w.list(nodes, |w, node| w.text(node));
-            }
-            Self::TransferLead(member) => {
-                w.byte(5);
-                w.number(member.0);
-            }
-            Self::Removed => w.byte(6),
-        }
-        w.finish()
+        wire::encode(&(FORMAT, self))
     }
 
     /// Decodes the output of [`Self::encode`].
@@ -115,50 +76,21 @@ impl PeerMessage {
         if bytes.len() > PEER_MESSAGE_BYTES_MAX {
             return Err(format!("{} bytes are more than a message may have", bytes.len()).into());
         }
-        let r = &mut Reader::new(bytes);
-        r.version(FORMAT)?;
-        let message = match r.byte()? {
-            0 => return Message::decode(r.rest()).map(Self::Raft),
-            1 => return read_forward(r),
-            2 => Self::Forwarded {
-                boot: r.number()?,
-                term: r.number()?,
-                index: r.number()?,
-                positions: bounded(r.list(|r| Ok((r.number()?, r.number()?)))?, FORWARDED_MAX)?,
-            },
-            3 => Self::Declined { boot: r.number()?, numbers: bounded(r.list(Reader::number)?, FORWARDED_MAX)? },
-            4 => Self::Heartbeat { nodes: bounded(r.list(read_node)?, NODES_MAX)? },
-            5 => Self::TransferLead(MemberId(r.number()?)),
-            6 => Self::Removed,
-            other => return Err(format!("{other} is no message between members").into()),
+        let message = wire::decode(wire::strip_version(FORMAT, bytes)?)?;
+        let (length, most) = match &message {
+            Self::Forward { transactions, .. } => (transactions.len(), FORWARDED_MAX),
+            Self::Forwarded { positions, .. } => (positions.len(), FORWARDED_MAX),
+            Self::Declined { numbers, .. } => (numbers.len(), FORWARDED_MAX),
+            Self::Heartbeat { nodes } if nodes.iter().any(|node| node.len() > NODE_NAME_BYTES_MAX) => {
+                return Err("the name of a node is too long".into());
+            }
+            Self::Heartbeat { nodes } => (nodes.len(), NODES_MAX),
+            Self::Raft(_) | Self::TransferLead(_) | Self::Removed => return Ok(message),
         };
-        r.finish()?;
+        if length > most {
+            return Err(format!("a list has {length} elements, not at most {most}").into());
+        }
         Ok(message)
-    }
-}
-
-fn read_forward(r: &mut Reader<'_>) -> Result<PeerMessage, Damage> {
-    let (term, boot) = (r.number()?, r.number()?);
-    let numbers = bounded(r.list(Reader::number)?, FORWARDED_MAX)?;
-    let entry = Entry::decode(r.rest()).map_err(|error| error.to_string())?;
-    if entry.transactions.len() != numbers.len() {
-        return Err("it does not have as many transactions as numbers".into());
-    }
-    Ok(PeerMessage::Forward { term, boot, transactions: numbers.into_iter().zip(entry.transactions).collect() })
-}
-
-fn read_node(r: &mut Reader<'_>) -> Result<String, Damage> {
-    match r.text()? {
-        node if node.len() <= NODE_NAME_BYTES_MAX => Ok(node.to_owned()),
-        _ => Err("the name of a node is too long".into()),
-    }
-}
-
-fn bounded<T>(list: Vec<T>, most: usize) -> Result<Vec<T>, Damage> {
-    if list.len() <= most {
-        Ok(list)
-    } else {
-        Err(format!("a list has {} elements, not at most {most}", list.len()).into())
     }
 }
 
@@ -195,6 +127,16 @@ mod tests {
         }
     }
 
+    /// A change of these bytes needs a new format version.
+    #[test]
+    fn the_format_stays_as_it_is() {
+        let bytes: Vec<u8> = messages().iter().flat_map(PeerMessage::encode).collect();
+        assert_eq!(
+            bytes.escape_ascii().to_string(),
+            r"\x02\x01\x03\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x02\x01\x00\x01\x01\x00\nconfigmaps\x07default\x01a\x00\x00\x07\x00\x01\x01\x00\nconfigmaps\x07default\x01a\x00\x00\x02\x02\x01\x02\xac\x02\x02\x01\x00\x07\x01\x02\x03\x01\x02\x05\x06\x02\x04\x02\x06node-1\x06node-2\x02\x05\x03\x02\x06"
+        );
+    }
+
     #[test]
     fn a_damaged_message_is_an_error_or_another_message() {
         let mut rng = Rng::seeded(1);
@@ -221,7 +163,7 @@ mod tests {
         for bytes in [long.encode(), many.encode(), huge] {
             PeerMessage::decode(&bytes).unwrap_err();
         }
-        assert!(PeerMessage::decode(&[2, 6]).unwrap_err().to_string().contains("format version is 2"));
-        assert!(PeerMessage::decode(&[FORMAT, 99]).unwrap_err().to_string().contains("99 is no message"));
+        assert!(PeerMessage::decode(&[1, 6]).unwrap_err().to_string().contains("format version is 1"));
+        assert!(PeerMessage::decode(&[FORMAT, 99]).unwrap_err().to_string().contains("this version does not know"));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_base::wire::{Damage, Reader, Writer};
+use coracle_base::wire::{self, Damage};
 use raft::RawNode;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::log::Log;
 use crate::{MemberId, SnapshotMark, SnapshotPointer};
 
+/// The version of an encoded [`Step`].
 const FORMAT: u8 = 1;
 
 /// A member's place in the group.
@@ -99,30 +100,6 @@ impl Membership {
         after.is_sound().then_some(after)
     }
 
-    /// The bytes of the log's file and of peers.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::default();
-        w.byte(FORMAT);
-        for members in [&self.voters, &self.learners, &self.outgoing, &self.learners_next] {
-            w.list(members, |w, member| w.number(member.0));
-        }
-        w.finish()
-    }
-
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    ///
-    /// On damaged bytes, and on those of a newer version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        let r = &mut Reader::new(bytes);
-        r.version(FORMAT)?;
-        let mut list = || r.list(|r| r.number().map(MemberId));
-        let membership = Self { voters: list()?, learners: list()?, outgoing: list()?, learners_next: list()? };
-        r.finish()?;
-        Ok(membership)
-    }
-
     pub(crate) fn from_raft(state: &ConfState) -> Self {
         let ids = |ids: &[u64]| {
             let mut ids: Vec<MemberId> = ids.iter().copied().map(MemberId).collect();
@@ -182,7 +159,7 @@ pub enum ChangeRefused {
 }
 
 /// A step in the log: into a change, or out of it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
     /// Uses a joint configuration. Without one, only non-voting members may change.
     joint: bool,
@@ -213,40 +190,11 @@ impl Step {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut w = Writer::default();
-        w.byte(FORMAT);
-        w.byte(self.joint.into());
-        w.list(&self.changes, |w, (member, place)| {
-            w.number(member.0);
-            w.byte(match place {
-                Place::Voter => 0,
-                Place::Learner => 1,
-                Place::Outside => 2,
-            });
-        });
-        w.finish().into()
+        wire::encode(&(FORMAT, self)).into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        let r = &mut Reader::new(bytes);
-        r.version(FORMAT)?;
-        let joint = match r.byte()? {
-            0 => false,
-            1 => true,
-            other => return Err(format!("{other} is neither yes nor no").into()),
-        };
-        let changes = r.list(|r| {
-            let member = MemberId(r.number()?);
-            let place = match r.byte()? {
-                0 => Place::Voter,
-                1 => Place::Learner,
-                2 => Place::Outside,
-                other => return Err(format!("{other} is no place in a group").into()),
-            };
-            Ok((member, place))
-        })?;
-        r.finish()?;
-        Ok(Self { joint, changes })
+        wire::decode(wire::strip_version(FORMAT, bytes)?)
     }
 
     pub(crate) fn to_raft(&self) -> ConfChangeV2 {
@@ -277,25 +225,15 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_again_and_damage_is_an_error() {
-        let membership = Membership {
-            voters: ids(&[1, 300]),
-            learners: ids(&[4]),
-            outgoing: ids(&[1, 2]),
-            learners_next: ids(&[2]),
-        };
-        let bytes = membership.encode();
-        assert_eq!(Membership::decode(&bytes), Ok(membership));
         let change = MembershipChange(BTreeMap::from([(MemberId(1), Place::Voter), (MemberId(2), Place::Outside)]));
         let step = Step::begin(&Membership::of_voters(&ids(&[2])), &change).unwrap();
         let encoded = step.encode();
+        assert_eq!(*encoded, [FORMAT, 1, 2, 1, 0, 2, 2], "other bytes need a new format version");
         assert_eq!(Step::decode(&encoded), Ok(step));
-        for length in 0..bytes.len() {
-            assert!(Membership::decode(&bytes[..length]).is_err(), "{length} bytes");
-        }
         for length in 0..encoded.len() {
             assert!(Step::decode(&encoded[..length]).is_err(), "{length} bytes");
         }
-        assert!(Membership::decode(&[2]).unwrap_err().to_string().contains("format version is 2"));
+        assert!(Step::decode(&[2]).unwrap_err().to_string().contains("format version is 2"));
     }
 
     #[test]

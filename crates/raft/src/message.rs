@@ -3,12 +3,13 @@
 use std::fmt;
 
 use bytes::Bytes;
-use coracle_base::wire::{Damage, Reader, Writer};
+use coracle_base::wire::{self, Damage};
 use raft::eraftpb::{self, ConfState, Entry, EntryType, MessageType, Snapshot};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::{EntryKind, LogEntry, Membership, SnapshotMark};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// No index and no term comes near this by counting: behind it sums would overflow.
 const NUMBER_MAX: u64 = u64::MAX / 2;
 
@@ -29,7 +30,8 @@ const TYPES: [(u8, MessageType); 12] = [
 ];
 
 /// A message between members.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Deserialize)]
+#[serde(try_from = "Encoded")]
 pub struct Message(pub(crate) eraftpb::Message);
 
 impl fmt::Debug for Message {
@@ -114,65 +116,118 @@ impl Message {
 
     /// The bytes that travel, with a format version.
     pub fn encode(&self) -> Vec<u8> {
-        let Self(m) = self;
-        let mut w = Writer::default();
-        w.byte(FORMAT);
-        let known = TYPES.iter().find(|(_, kind)| *kind == m.get_msg_type());
-        w.byte(known.expect("members exchange no local messages").0);
-        for number in [m.to, m.from, m.term, m.log_term, m.index, m.commit, m.commit_term, m.request_snapshot] {
-            w.number(number);
-        }
-        w.byte(m.reject.into());
-        w.number(m.reject_hint);
-        w.number(m.deprecated_priority);
-        w.signed(m.priority);
-        w.bytes(&m.context);
-        w.list(m.get_entries(), write_entry);
-        w.option(m.snapshot.as_ref(), write_snapshot);
-        w.finish()
+        wire::encode(&(FORMAT, self))
     }
 
     /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        let r = &mut Reader::new(bytes);
-        r.version(FORMAT)?;
-        let mut m = eraftpb::Message::default();
-        let number = r.byte()?;
-        let known = TYPES.iter().find(|(known, _)| *known == number);
-        m.set_msg_type(known.ok_or_else(|| format!("{number} is no message between members"))?.1);
-        m.to = r.number()?;
-        m.from = r.number()?;
-        m.term = r.number()?;
-        m.log_term = r.number()?;
-        m.index = r.number()?;
-        m.commit = r.number()?;
-        m.commit_term = r.number()?;
-        m.request_snapshot = r.number()?;
-        m.reject = read_flag(r)?;
-        m.reject_hint = r.number()?;
-        m.deprecated_priority = r.number()?;
-        m.priority = r.signed()?;
-        m.context = read_bytes(r)?;
-        m.set_entries(r.list(read_entry)?.into());
-        m.snapshot = r.option(read_snapshot)?.into();
-        r.finish()?;
-        Ok(Self(m))
+        wire::decode::<Encoded>(wire::strip_version(FORMAT, bytes)?)?.try_into()
     }
 }
 
-fn write_entry(w: &mut Writer, entry: &Entry) {
-    let LogEntry { index, term, kind, data } = from_raft(entry);
-    w.byte(kind.number());
-    w.number(term);
-    w.number(index);
-    w.bytes(&data);
+/// The fields of a message that travel.
+#[derive(Serialize, Deserialize)]
+struct Encoded {
+    /// A number of [`TYPES`].
+    kind: u8,
+    to: u64,
+    from: u64,
+    term: u64,
+    log_term: u64,
+    index: u64,
+    commit: u64,
+    commit_term: u64,
+    request_snapshot: u64,
+    reject: bool,
+    reject_hint: u64,
+    priorities: (u64, i64),
+    context: Bytes,
+    entries: Vec<LogEntry>,
+    snapshot: Option<EncodedSnapshot>,
 }
 
-fn read_entry(r: &mut Reader<'_>) -> Result<Entry, Damage> {
-    let number = r.byte()?;
-    let kind = EntryKind::from_number(number).ok_or_else(|| format!("{number} is no kind of entry"))?;
-    let entry = LogEntry { kind, term: r.number()?, index: r.number()?, data: read_bytes(r)? };
-    Ok(to_raft(&entry))
+#[derive(Serialize, Deserialize)]
+struct EncodedSnapshot {
+    mark: SnapshotMark,
+    /// The voters, the learners, the outgoing voters and the next learners.
+    members: [Vec<u64>; 4],
+    auto_leave: bool,
+    data: Bytes,
+}
+
+impl Serialize for Message {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(m) = self;
+        let known = TYPES.iter().find(|(_, kind)| *kind == m.get_msg_type());
+        let encoded = Encoded {
+            kind: known.expect("members exchange no local messages").0,
+            to: m.to,
+            from: m.from,
+            term: m.term,
+            log_term: m.log_term,
+            index: m.index,
+            commit: m.commit,
+            commit_term: m.commit_term,
+            request_snapshot: m.request_snapshot,
+            reject: m.reject,
+            reject_hint: m.reject_hint,
+            priorities: (m.deprecated_priority, m.priority),
+            context: m.context.clone(),
+            entries: m.entries.iter().map(from_raft).collect(),
+            snapshot: m.snapshot.as_ref().map(EncodedSnapshot::from_raft),
+        };
+        encoded.serialize(serializer)
+    }
+}
+
+impl TryFrom<Encoded> for Message {
+    type Error = Damage;
+
+    fn try_from(e: Encoded) -> Result<Self, Damage> {
+        let known = TYPES.iter().find(|(known, _)| *known == e.kind);
+        Ok(Self(eraftpb::Message {
+            msg_type: known.ok_or_else(|| format!("{} is no message between members", e.kind))?.1,
+            to: e.to,
+            from: e.from,
+            term: e.term,
+            log_term: e.log_term,
+            index: e.index,
+            commit: e.commit,
+            commit_term: e.commit_term,
+            request_snapshot: e.request_snapshot,
+            reject: e.reject,
+            reject_hint: e.reject_hint,
+            deprecated_priority: e.priorities.0,
+            priority: e.priorities.1,
+            context: e.context,
+            entries: e.entries.iter().map(to_raft).collect(),
+            snapshot: e.snapshot.map(EncodedSnapshot::into_raft).into(),
+            ..eraftpb::Message::default()
+        }))
+    }
+}
+
+impl EncodedSnapshot {
+    fn from_raft(snapshot: &Snapshot) -> Self {
+        let metadata = snapshot.get_metadata();
+        let state = metadata.get_conf_state();
+        Self {
+            mark: SnapshotMark { index: metadata.index, term: metadata.term },
+            members: [&state.voters, &state.learners, &state.voters_outgoing, &state.learners_next].map(Vec::clone),
+            auto_leave: state.auto_leave,
+            data: snapshot.data.clone(),
+        }
+    }
+
+    fn into_raft(self) -> Snapshot {
+        let Self { mark, members: [voters, learners, voters_outgoing, learners_next], auto_leave, data } = self;
+        let mut snapshot = Snapshot { data, ..Snapshot::default() };
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = (mark.index, mark.term);
+        let state = ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, ..ConfState::default() };
+        metadata.set_conf_state(state);
+        snapshot
+    }
 }
 
 /// An entry as the log and peers have it. The raft crate needs its own encoding of a proposed membership change. Ours is in
@@ -195,48 +250,6 @@ pub(crate) fn to_raft(entry: &LogEntry) -> Entry {
         }
     }
     raft
-}
-
-fn write_snapshot(w: &mut Writer, snapshot: &Snapshot) {
-    let metadata = snapshot.get_metadata();
-    w.number(metadata.index);
-    w.number(metadata.term);
-    let members = metadata.get_conf_state();
-    for ids in [&members.voters, &members.learners, &members.voters_outgoing, &members.learners_next] {
-        w.list(ids, |w, id| w.number(*id));
-    }
-    w.byte(members.auto_leave.into());
-    w.bytes(&snapshot.data);
-}
-
-fn read_snapshot(r: &mut Reader<'_>) -> Result<Snapshot, Damage> {
-    let mut snapshot = Snapshot::default();
-    let metadata = snapshot.mut_metadata();
-    metadata.index = r.number()?;
-    metadata.term = r.number()?;
-    metadata.set_conf_state(ConfState {
-        voters: r.list(Reader::number)?,
-        learners: r.list(Reader::number)?,
-        voters_outgoing: r.list(Reader::number)?,
-        learners_next: r.list(Reader::number)?,
-        auto_leave: read_flag(r)?,
-        ..ConfState::default()
-    });
-    snapshot.data = read_bytes(r)?;
-    Ok(snapshot)
-}
-
-fn read_flag(r: &mut Reader<'_>) -> Result<bool, Damage> {
-    match r.byte()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        other => Err(format!("{other} is neither yes nor no").into()),
-    }
-}
-
-fn read_bytes(r: &mut Reader<'_>) -> Result<Bytes, Damage> {
-    // A copy of its own: an entry must not keep the whole message in memory.
-    r.bytes().map(Bytes::copy_from_slice)
 }
 
 #[cfg(test)]
@@ -280,6 +293,16 @@ mod tests {
             m
         });
         assert_eq!(Message::decode(&empty.encode()), Ok(empty));
+    }
+
+    /// A change of these bytes needs a new format version, also for peer messages.
+    #[test]
+    fn the_format_stays_as_it_is() {
+        let bytes = message(MessageType::MsgAppend).encode();
+        assert_eq!(
+            bytes.escape_ascii().to_string(),
+            r"\x02\x03\x01\x02\x07\x06\xab\x02\xaa\x02\x06\x05\x01\x04\x01\x01\x04read\x02\xac\x02\x07\x01\x04data\xad\x02\x07\x00\x04data\x01\xc8\x01\x06\x02\x01\x02\x01\x03\x01\x04\x01\x04\x01\ndescriptor"
+        );
     }
 
     #[test]

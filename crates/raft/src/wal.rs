@@ -20,23 +20,8 @@ pub enum EntryKind {
     Membership,
 }
 
-impl EntryKind {
-    /// The number that stands for it in the log and in messages.
-    pub fn number(self) -> u8 {
-        match self {
-            Self::Normal => 0,
-            Self::Membership => 1,
-        }
-    }
-
-    /// The kind with this number.
-    pub fn from_number(number: u8) -> Option<Self> {
-        [Self::Normal, Self::Membership].into_iter().find(|kind| kind.number() == number)
-    }
-}
-
 /// One entry of the log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
     /// Its index, from 1.
     pub index: u64,
@@ -78,7 +63,7 @@ pub struct SnapshotPointer {
 }
 
 /// One atomic write to the log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalBatch {
     /// The log is given up as a whole: it begins behind `snapshot`, which came from another member. Done before anything else.
     pub restart: bool,

@@ -1,84 +1,31 @@
-//! Snapshot and entry encodings, on [`wire`]'s pieces: every encoding starts with a format version.
+//! The encodings of entries and snapshots ([`wire`]). Each starts with a format version.
 
-mod entry;
 mod snapshot;
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use coracle_api::{Attributes, GroupResource, ObjectKey, Revision, resources};
-use coracle_base::wire::{Damage, Reader, Writer};
+use coracle_base::wire::{self, Damage};
 
-use crate::CodecError;
+use crate::{CodecError, Entry};
 
-pub(crate) use entry::{check_entry_version, decode_entry, encode_entry};
 pub(crate) use snapshot::{decode_snapshot, digest, encode_snapshot};
 
-/// Writes the keys of objects.
-trait WriteKeys {
-    fn resource(&mut self, resource: &GroupResource);
-    fn key(&mut self, key: &ObjectKey);
-    fn attributes(&mut self, attributes: &Attributes);
-}
+/// The version of [`Entry`] with all types in it. Forwarded transactions use these types too, under the version of peer messages.
+const ENTRY_FORMAT: u8 = 2;
 
-impl WriteKeys for Writer {
-    fn resource(&mut self, resource: &GroupResource) {
-        self.text(&resource.group);
-        self.text(&resource.resource);
+impl Entry {
+    /// The bytes of the log, with a format version. The log has checksums of its own, so an entry has none.
+    pub fn encode(&self) -> Bytes {
+        wire::encode(&(ENTRY_FORMAT, self)).into()
     }
 
-    fn key(&mut self, key: &ObjectKey) {
-        self.resource(&key.resource);
-        self.text(&key.namespace);
-        self.text(&key.name);
+    /// Decodes the output of [`Self::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        wire::strip_version(ENTRY_FORMAT, bytes).and_then(wire::decode).map_err(error("entry"))
     }
 
-    fn attributes(&mut self, attributes: &Attributes) {
-        self.list(attributes, |w, (name, value)| {
-            w.text(name);
-            w.text(value);
-        });
-    }
-}
-
-/// Reads the output of [`WriteKeys`].
-trait ReadKeys {
-    fn revision(&mut self) -> Result<Revision, Damage>;
-    fn body(&mut self) -> Result<Bytes, Damage>;
-    fn resource(&mut self) -> Result<GroupResource, Damage>;
-    fn key(&mut self) -> Result<ObjectKey, Damage>;
-    fn shared_key(&mut self) -> Result<Arc<ObjectKey>, Damage>;
-    fn attributes(&mut self) -> Result<Attributes, Damage>;
-}
-
-impl ReadKeys for Reader<'_> {
-    fn revision(&mut self) -> Result<Revision, Damage> {
-        self.number().map(Revision)
-    }
-
-    fn body(&mut self) -> Result<Bytes, Damage> {
-        // A copy of its own: an object must not keep a whole batch or snapshot in memory.
-        self.bytes().map(Bytes::copy_from_slice)
-    }
-
-    fn resource(&mut self) -> Result<GroupResource, Damage> {
-        let (group, resource) = (self.text()?, self.text()?);
-        Ok(resources::known(group, resource)
-            .unwrap_or_else(|| GroupResource { group: group.to_owned().into(), resource: resource.to_owned().into() }))
-    }
-
-    fn key(&mut self) -> Result<ObjectKey, Damage> {
-        let resource = self.resource()?;
-        Ok(ObjectKey::new(resource, self.text()?, self.text()?))
-    }
-
-    fn shared_key(&mut self) -> Result<Arc<ObjectKey>, Damage> {
-        self.key().map(Arc::new)
-    }
-
-    fn attributes(&mut self) -> Result<Attributes, Damage> {
-        let list = self.list(|r| Ok((r.text()?.to_owned(), r.text()?.to_owned())))?;
-        Ok(list.into_iter().collect())
+    /// Whether these bytes are of a version that [`Self::decode`] reads.
+    pub fn check_version(bytes: &[u8]) -> Result<(), CodecError> {
+        wire::strip_version(ENTRY_FORMAT, bytes).map(drop).map_err(error("entry"))
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_api::Revision;
 use coracle_api::storage::attribute;
 use coracle_base::Timestamp;
@@ -137,21 +136,6 @@ impl View {
 }
 
 impl Entry {
-    /// The bytes of the log, with a format version.
-    pub fn encode(&self) -> Bytes {
-        codec::encode_entry(self)
-    }
-
-    /// Decodes the output of [`Self::encode`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode_entry(bytes)
-    }
-
-    /// Whether these bytes are of a version that [`Self::decode`] reads.
-    pub fn check_version(bytes: &[u8]) -> Result<(), CodecError> {
-        codec::check_entry_version(bytes)
-    }
-
     /// An entry at a time.
     pub fn at(time: Timestamp) -> Self {
         Self { time, transactions: Vec::new() }

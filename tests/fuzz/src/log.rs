@@ -1,7 +1,6 @@
 //! The unsealed contents of a log: entries, the group, and whether a member can begin with all of it.
 
-use bytes::Bytes;
-use coracle_base::wire::{Damage, Reader, Writer};
+use coracle_base::wire::{self, Damage};
 use coracle_base::{Now, Rng};
 use coracle_raft::{
     Config, EntryKind, HardState, Input, LogEntry, Member, MemberId, Membership, Output, Restored, SnapshotMark,
@@ -16,9 +15,6 @@ pub fn run(bytes: &[u8]) {
         let mut store = Store::new(StoreOptions::default());
         store.apply(1, &entry);
         Store::restore(StoreOptions::default(), &store.view().snapshot()).expect("what was encoded is read");
-    }
-    if let Ok(membership) = Membership::decode(bytes) {
-        assert_eq!(Membership::decode(&membership.encode()).as_ref(), Ok(&membership));
     }
     if let Ok(restored) = read(bytes) {
         begin(restored);
@@ -49,37 +45,15 @@ fn begin(restored: Restored) {
 }
 
 fn read(bytes: &[u8]) -> Result<Restored, Damage> {
-    let r = &mut Reader::new(bytes);
-    let hard_state = HardState { term: r.number()?, vote: r.number()?, commit: r.number()? };
-    let mut mark = || Ok::<_, Damage>(SnapshotMark { index: r.number()?, term: r.number()? });
-    let (snapshot, base) = (mark()?, mark()?);
-    let membership = Membership::decode(r.bytes()?)?;
-    let entries = r.list(|r| {
-        let (index, term) = (r.number()?, r.number()?);
-        let kind = EntryKind::from_number(r.byte()?).ok_or("no kind")?;
-        Ok(LogEntry { index, term, kind, data: Bytes::copy_from_slice(r.bytes()?) })
-    })?;
-    Ok(Restored { hard_state, snapshot: SnapshotPointer { mark: snapshot, membership }, base, entries })
+    let (hard_state, snapshot, base, entries) = wire::decode(bytes)?;
+    Ok(Restored { hard_state, snapshot, base, entries })
 }
 
 fn write(restored: &Restored) -> Vec<u8> {
-    let mut w = Writer::default();
-    let HardState { term, vote, commit } = restored.hard_state;
-    let (snapshot, base) = (restored.snapshot.mark, restored.base);
-    for number in [term, vote, commit, snapshot.index, snapshot.term, base.index, base.term] {
-        w.number(number);
-    }
-    w.bytes(&restored.snapshot.membership.encode());
-    w.list(&restored.entries, |w, entry| {
-        w.number(entry.index);
-        w.number(entry.term);
-        w.byte(entry.kind.number());
-        w.bytes(&entry.data);
-    });
-    w.finish()
+    wire::encode(&(restored.hard_state, &restored.snapshot, restored.base, &restored.entries))
 }
 
-/// An entry, a group, and logs of members that began and that had a snapshot.
+/// An entry, and logs of members that began and that had a snapshot.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut fresh = Restored::default();
     let mut member = Member::new(Now::default(), Config::single(MemberId(1)), None, Rng::seeded(1));
@@ -101,5 +75,5 @@ pub fn seeds() -> Vec<Vec<u8>> {
         base: mark,
         entries: vec![behind(8), behind(9)],
     };
-    vec![entry.to_vec(), Membership::of_voters(&[MemberId(1)]).encode(), write(&fresh), write(&saved)]
+    vec![entry.to_vec(), write(&fresh), write(&saved)]
 }

@@ -1,7 +1,7 @@
 //! One member of three that gets forged, duplicate and late messages.
 
 use bytes::Bytes;
-use coracle_base::wire::{Reader, Writer};
+use coracle_base::wire;
 use coracle_base::{Now, Rng};
 use coracle_raft::{Config, Input, Member, MemberId, Message, Output, ProposalId};
 use std::time::Duration;
@@ -18,12 +18,11 @@ fn member(id: u64) -> Member {
 }
 
 /// The bytes are steps: a tick, a completed disk write, a proposal, or a message of member 2 or 3.
-pub fn run(bytes: &[u8]) {
+pub fn run(mut bytes: &[u8]) {
     let mut member = member(1);
     let mut now = Now::default();
     let mut written = None;
-    let r = &mut Reader::new(bytes);
-    while let Ok(step) = r.byte() {
+    while let Ok(step) = wire::take::<u8>(&mut bytes) {
         let input = match step {
             TICK => {
                 now = now.after(Duration::from_millis(50));
@@ -34,7 +33,7 @@ pub fn run(bytes: &[u8]) {
                 None => continue,
             },
             PROPOSE => Input::Propose(ProposalId(1), Bytes::from_static(b"x")),
-            other => match r.bytes().map(Message::decode) {
+            other => match wire::take(&mut bytes).map(Message::decode) {
                 Ok(Ok(message)) => Input::Message(MemberId(2 + u64::from(other % 2)), message),
                 _ => return,
             },
@@ -55,13 +54,13 @@ pub(crate) fn messages() -> Vec<Message> {
 /// Those messages, and member 1's share of them as steps.
 fn talk() -> (Vec<Message>, Vec<u8>) {
     let mut members = [member(1), member(2), member(3)];
-    let (mut said, mut steps) = (Vec::new(), Writer::default());
+    let (mut said, mut steps) = (Vec::new(), Vec::new());
     let mut waiting: Vec<(usize, MemberId, Message)> = Vec::new();
     let mut now = Now::default();
     for round in 0..200 {
         now = now.after(Duration::from_millis(50));
         let mut inputs: Vec<(usize, Input)> = (0..3).map(|member| (member, Input::Tick)).collect();
-        steps.byte(TICK);
+        steps.push(TICK);
         if round == 100 {
             for member in 0..3 {
                 inputs.push((member, Input::Propose(ProposalId(1), Bytes::from_static(b"x"))));
@@ -69,8 +68,8 @@ fn talk() -> (Vec<Message>, Vec<u8>) {
         }
         for (to, from, message) in waiting.drain(..) {
             if to == 0 {
-                steps.byte(4 + (from.0 % 2) as u8);
-                steps.bytes(&message.encode());
+                steps.push(4 + (from.0 % 2) as u8);
+                wire::append(&mut steps, &message.encode());
             }
             inputs.push((to, Input::Message(from, message)));
         }
@@ -79,7 +78,7 @@ fn talk() -> (Vec<Message>, Vec<u8>) {
                 match output {
                     Output::Persist(id, _) => {
                         if at == 0 {
-                            steps.byte(PERSISTED);
+                            steps.push(PERSISTED);
                         }
                         inputs.push((at, Input::Persisted(id)));
                     }
@@ -93,7 +92,7 @@ fn talk() -> (Vec<Message>, Vec<u8>) {
         }
     }
     said.truncate(100);
-    (said, steps.finish())
+    (said, steps)
 }
 
 /// The talk as it was, and its beginning.

@@ -4,7 +4,7 @@ use coracle_store::{Store, StoreOptions};
 use sha2::{Digest as _, Sha256};
 
 /// The bytes that every snapshot begins with, version included, and its checksum.
-const HEAD: &[u8] = b"coracle\0\x01";
+const HEAD: &[u8] = b"coracle\0\x02";
 const CHECKSUM: usize = 32;
 
 /// A decoded state survives a round trip and accepts entries.

@@ -101,13 +101,32 @@ fn pieces_cannot_be_left_out_exchanged_or_taken_from_another_backup() {
     reads(&[&other[0], a, b, c, d]).unwrap_err();
 }
 
+/// A change of these bytes needs a new format number.
+#[test]
+fn the_format_stays_as_it_is() {
+    let protection = Protection::KeyFile("k".into());
+    let head = BackupHead {
+        saved_at: Timestamp::from_nanos(1),
+        version: "v".into(),
+        cluster: "c".into(),
+        protection,
+        id: [b'i'; 16],
+    };
+    assert_eq!(wire::encode(&head), b"\x02\x01v\x01c\x00\x01kiiiiiiiiiiiiiiii");
+    let contents = BackupContents { index: 1, term: 2, identity: vec![("n".into(), "t".into())], state: "s".into() };
+    assert_eq!(wire::encode(&contents), b"\x01\x02\x01\x01n\x01t\x01s");
+}
+
 #[test]
 fn a_file_of_another_kind_or_of_a_newer_version_is_said_to_be_so() {
     let (_folder, source) = source();
     let mut file = saved(&source, None);
     file[MAGIC.len()] = BackupHead::FORMAT + 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();
-    assert_eq!(error, "it was saved by a newer version of Coracle (format 2)");
+    assert_eq!(error, "it was saved by a newer version of Coracle (format 3)");
+    file[MAGIC.len()] = 1;
+    let error = opened(&file, &BackupKey::Found).unwrap_err();
+    assert_eq!(error, "it was saved by an unreleased version of Coracle (format 1)");
     assert_eq!(opened(b"PK\x03\x04", &BackupKey::Found).unwrap_err(), "it is no backup of a cluster");
     assert_eq!(opened(b"", &BackupKey::Found).unwrap_err(), "it is no backup of a cluster");
 }

@@ -12,17 +12,18 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_raft::{Restored, SnapshotMark, WalBatch};
+use coracle_base::wire;
+use coracle_raft::{HardState, MemberId, Restored, SnapshotMark, SnapshotPointer, WalBatch};
+use serde::{Deserialize, Serialize};
 
 use super::frame::{SECTOR, Scan, frame, unmark};
-use super::records::{self, Head};
 use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of, is_full};
 use crate::seal::Sealer;
 
 /// The first bytes of the file, before its format number.
 const MAGIC: [u8; 7] = *b"coracle";
-/// The layout of the file; any other is refused. None of the earlier ones was released.
-pub(super) const FORMAT: u8 = 6;
+/// The layout of the file, with its records: a [`Head`], then lists of [`WalBatch`]. Any other is refused. None of the earlier ones was released.
+pub(super) const FORMAT: u8 = 7;
 /// How far ahead zeros are written, in bytes. Every write meanwhile waits for them, and all members of a group get there with the same
 /// entry. A quarter of a MiB takes about a millisecond, and more at once is not cheaper.
 const AHEAD: u64 = 256 << 10;
@@ -33,6 +34,19 @@ const RESERVE: u64 = 8 << 20;
 /// The tests' disk is in memory, and copies whole files.
 #[cfg(test)]
 const RESERVE: u64 = 64 << 10;
+
+/// A log's owner and state before its first batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Head {
+    /// The log's member.
+    pub(super) member: Option<MemberId>,
+    /// The hard state; `None` before the member's first start.
+    pub(super) hard_state: Option<HardState>,
+    /// The snapshot that the state is loaded from.
+    pub(super) snapshot: SnapshotPointer,
+    /// The entry before the first.
+    pub(super) base: SnapshotMark,
+}
 
 /// Why batches were not written.
 #[derive(Debug, thiserror::Error)]
@@ -169,7 +183,7 @@ impl LogFile {
         let is_sealed = |bytes: &[u8]| sealer.has_sealed(bytes);
         let Some((_, sealed)) = scan.next(is_sealed)? else { return Err(damaged("it has no head")) };
         let head = open(sealer, &head_purpose(number), &sealed, "its head")?;
-        let head = Head::decode(&head).map_err(|why| damaged(format!("its head cannot be read: {why}")))?;
+        let head: Head = wire::decode(&head).map_err(|why| damaged(format!("its head cannot be read: {why}")))?;
         let mut log = Restored {
             hard_state: head.hard_state.unwrap_or_default(),
             snapshot: head.snapshot.clone(),
@@ -185,7 +199,8 @@ impl LogFile {
         while let Some((offset, sealed)) = scan.next(is_sealed)? {
             let what = format!("record {}", self.next);
             let plain = open(sealer, &purpose(self.next), &sealed, &what)?;
-            let batches = records::decode(&plain).map_err(|why| damaged(format!("{what} cannot be read: {why}")))?;
+            let batches: Vec<WalBatch> =
+                wire::decode(&plain).map_err(|why| damaged(format!("{what} cannot be read: {why}")))?;
             self.note(offset, &batches);
             for mut batch in batches {
                 has_state |= batch.hard_state.is_some();
@@ -280,7 +295,7 @@ impl LogFile {
         } else if self.out.is_none() {
             self.settle()?;
         }
-        let frame = frame(&sealer.seal(&purpose(self.next), &records::encode(batches)))?;
+        let frame = frame(&sealer.seal(&purpose(self.next), &wire::encode(&batches)))?;
         let offset = self.end;
         self.grow(offset + frame.len() as u64 + RESERVE)?;
         if offset + frame.len() as u64 > self.length {
@@ -402,7 +417,7 @@ impl LogFile {
         let mut file = self.files.open(path, Access::New)?;
         let mut first = [&MAGIC[..], &[FORMAT], &number.to_le_bytes()].concat();
         first.resize(SECTOR, 0);
-        first.extend(frame(&sealer.seal(&head_purpose(number), &self.head.encode()))?);
+        first.extend(frame(&sealer.seal(&head_purpose(number), &wire::encode(&self.head)))?);
         file.write_all(&first)?;
         let begin = first.len() as u64;
         let mut end = begin;
@@ -419,7 +434,7 @@ impl LogFile {
                 }
             }
             Kept::Batch(batch) => {
-                let frame = frame(&sealer.seal(&purpose(number + 1), &records::encode(std::slice::from_ref(batch))))?;
+                let frame = frame(&sealer.seal(&purpose(number + 1), &wire::encode(&std::slice::from_ref(batch))))?;
                 file.write_all(&frame)?;
                 end += frame.len() as u64;
             }

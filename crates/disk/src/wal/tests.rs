@@ -133,9 +133,24 @@ fn what_a_later_leader_took_back_does_not_come_again_when_the_log_begins_behind_
     assert_eq!((raft.base, raft.entries), (SnapshotMark { index: 9, term: 2 }, Vec::new()));
 }
 
+/// A change of these bytes needs a new format number.
+#[test]
+fn the_format_of_records_stays_as_it_is() {
+    let ids = |id| vec![MemberId(id)];
+    let membership =
+        coracle_raft::Membership { voters: ids(1), learners: ids(2), outgoing: ids(3), learners_next: ids(4) };
+    let snapshot = SnapshotPointer { mark: SnapshotMark { index: 5, term: 6 }, membership };
+    let hard_state = Some(HardState { term: 7, vote: 8, commit: 9 });
+    let head = Head { member: Some(MemberId(10)), hard_state, snapshot, base: SnapshotMark { index: 11, term: 12 } };
+    assert_eq!(coracle_base::wire::encode(&head), [1, 10, 1, 7, 8, 9, 5, 6, 1, 1, 1, 2, 1, 3, 1, 4, 11, 12]);
+    let entries = vec![LogEntry { index: 2, term: 3, kind: coracle_raft::EntryKind::Membership, data: "a".into() }];
+    let batch = WalBatch { restart: true, entries, hard_state, snapshot: None, compact_to: Some(4) };
+    assert_eq!(coracle_base::wire::encode(&batch), [1, 1, 2, 3, 1, 1, b'a', 1, 7, 8, 9, 0, 1, 4]);
+}
+
 #[test]
 fn a_log_of_another_format_is_refused_with_a_sentence() {
-    for (format, words) in [(1_u8, "an unreleased version"), (5, "an unreleased version"), (7, "a newer version")] {
+    for (format, words) in [(1_u8, "an unreleased version"), (6, "an unreleased version"), (8, "a newer version")] {
         let (_folder, directory) = directory();
         let mut opened = open(&directory, None).unwrap();
         opened.log.commit(directory.sealer(), &[batch(vec![entry(1, "a")])]).unwrap();

@@ -45,7 +45,7 @@ impl Agreement {
         let mut before: Option<u64> = None;
         for entry in entries {
             let mut hash = Sha256::new();
-            hash.update([entry.kind.number()]);
+            hash.update([entry.kind as u8]);
             hash.update(&entry.data);
             let hash: Hash = hash.finalize().into();
             let known = self.log.entry((entry.index, entry.term)).or_insert((hash, before));

@@ -1,11 +1,13 @@
 //! Damaged input is an error and nothing else.
 
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES};
+use coracle_api::{Attributes, GroupResource, ObjectKey, Revision};
 use coracle_base::Timestamp;
 use proptest::prelude::*;
+use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::{Entry, Pool, Precondition, Render, Settlement, Store, StoreOptions, Transaction, Want, Write};
+use crate::{Pool, Precondition, Render, Settlement, Store, StoreOptions, Transaction, Want, Write};
 
 /// An entry with one of everything.
 fn entry() -> Entry {
@@ -53,7 +55,6 @@ fn snapshot() -> Vec<u8> {
 
 /// Puts a right checksum under content that is wrong.
 fn sealed(mut content: Vec<u8>) -> Vec<u8> {
-    use sha2::{Digest, Sha256};
     let checksum = Sha256::digest(&content);
     content.extend_from_slice(&checksum);
     content
@@ -63,6 +64,26 @@ fn sealed(mut content: Vec<u8>) -> Vec<u8> {
 fn an_entry_is_read_as_it_was_written() {
     let entry = entry();
     assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+}
+
+/// A change of these bytes needs a new format version, also for peer messages.
+#[test]
+fn the_formats_stay_as_they_are() {
+    let mut entry = entry();
+    let charge = Settlement::Charge {
+        key: entry.transactions[0].writes[0].key().clone(),
+        amounts: vec![("pods".into(), "1".into())],
+    };
+    entry.transactions[1].settlements.push(charge);
+    let digest = |bytes: &[u8]| format!("{:.16x}", Sha256::digest(bytes));
+    assert_eq!([digest(&entry.encode()), digest(&snapshot())], ["4d0f1a0cf4437648", "ae79fa9ee0227a22"]);
+}
+
+#[test]
+fn a_known_resource_is_decoded_as_its_constant() {
+    let decoded = Entry::decode(&entry().encode()).unwrap();
+    let owned = |write: &Write| matches!(write.key().resource.resource, std::borrow::Cow::Owned(_));
+    assert_eq!(decoded.transactions[0].writes.iter().map(owned).collect::<Vec<_>>(), [false, true]);
 }
 
 #[test]
@@ -89,11 +110,11 @@ fn another_version_is_named() {
     let mut bytes = entry().encode().to_vec();
     bytes[0] = 9;
     let error = Entry::decode(&bytes).unwrap_err();
-    assert_eq!(error.to_string(), "the entry cannot be read: its format version is 9, not 1");
+    assert_eq!(error.to_string(), "the entry cannot be read: its format version is 9, not 2");
     let mut bytes = snapshot();
     bytes[8] = 9;
     let error = Store::restore(StoreOptions::default(), &bytes).unwrap_err();
-    assert_eq!(error.to_string(), "the snapshot cannot be read: its format version is 9, not 1");
+    assert_eq!(error.to_string(), "the snapshot cannot be read: its format version is 9, not 2");
 }
 
 #[test]
@@ -114,7 +135,7 @@ proptest! {
         let _ = Entry::decode(&bytes);
         assert!(Store::restore(StoreOptions::default(), &bytes).is_err());
         if let Some(first) = bytes.first_mut() {
-            *first = 1;
+            *first = ENTRY_FORMAT;
         }
         let _ = Entry::decode(&bytes);
     }
