@@ -1,6 +1,5 @@
 //! An object as it is stored and passed around: canonical bytes, their parsed metadata, and a revision.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Map, Value};
 
 use crate::fields::{Layout, Parts, depth, first_value, parse};
-use crate::{Fields, Gvk, Metadata, ObjectKey, Outline, Revision, canonical_json, write_canonical_json};
+use crate::{Fields, Gvk, Metadata, ObjectKey, Outline, Revision, write_canonical_json};
 
 /// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The
 /// API server computes them, so that the store needs no schema.
@@ -49,9 +48,6 @@ pub struct DecodeError {
 }
 
 /// An immutable stored object. Its body is canonical JSON in the storage version, without `kind`, `apiVersion` and `resourceVersion`.
-///
-/// A body that nests deeper than a parser reads is kept as it is, because every member must keep the same bytes. Readers get its
-/// readable part instead: all but `metadata.managedFields`, or else the metadata that the store knows. See [`Self::is_readable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     key: ObjectKey,
@@ -60,7 +56,6 @@ pub struct Object {
     layout: Layout,
     attributes: Attributes,
     body: Bytes,
-    readable: bool,
 }
 
 impl Object {
@@ -69,10 +64,9 @@ impl Object {
     /// The value must have a `metadata` object with at least a name: the API server has checked that.
     pub fn new(key: ObjectKey, revision: Revision, mut value: Value, attributes: Attributes) -> Self {
         let body = Self::body_of(&mut value);
-        let readable = !is_deeper_than(&value, READ_DEPTH_MAX);
         let (metadata, layout) =
             read_regular(&body, None).unwrap_or_else(|| (Arc::new(Metadata::of(&value)), Layout::default()));
-        Self { key, revision, metadata, layout, attributes, body, readable }
+        Self { key, revision, metadata, layout, attributes, body }
     }
 
     /// The [`Self::body`] of a value, which loses the fields that [`Self::new`] drops.
@@ -108,10 +102,7 @@ impl Object {
         old: Option<&Self>,
     ) -> Result<Self, DecodeError> {
         match read_body(&body, old) {
-            Ok((metadata, layout)) => {
-                let readable = depth_bound(&body) <= READ_DEPTH_MAX || depth(&body) <= READ_DEPTH_MAX;
-                Ok(Self { key, revision, metadata, layout, attributes, body, readable })
-            }
+            Ok((metadata, layout)) => Ok(Self { key, revision, metadata, layout, attributes, body }),
             Err(source) => Err(DecodeError { key, source }),
         }
     }
@@ -158,36 +149,14 @@ impl Object {
         &self.body
     }
 
-    /// Whether the whole body is readable. Clients cannot store an unreadable body, but an earlier version's log may hold one.
-    pub fn is_readable(&self) -> bool {
-        self.readable
-    }
-
-    /// The canonical bytes of the readable part.
-    pub fn text(&self) -> Cow<'_, [u8]> {
-        if self.readable { Cow::Borrowed(&self.body) } else { Cow::Owned(self.salvaged()) }
-    }
-
-    /// The readable part of a body that nests too deeply.
-    fn salvaged(&self) -> Vec<u8> {
-        const ALL_BUT_MANAGED_FIELDS: Fields =
-            Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
-        let value = ALL_BUT_MANAGED_FIELDS.read(&self.body).ok().filter(|value| !is_deeper_than(value, READ_DEPTH_MAX));
-        canonical_json(&value.unwrap_or_else(|| self.metadata.value(&self.key)))
-    }
-
     /// The canonical bytes of its metadata, without `resourceVersion`.
-    pub fn metadata_json(&self) -> Cow<'_, [u8]> {
-        match self.text() {
-            Cow::Borrowed(text) => Cow::Borrowed(metadata_in(text)),
-            Cow::Owned(text) => Cow::Owned(metadata_in(&text).to_vec()),
-        }
+    pub fn metadata_json(&self) -> &[u8] {
+        first_value(&self.body[METADATA_START..]).expect("a stored body is JSON")
     }
 
     /// Appends the object as a client sees it, with `kind` and `apiVersion` where `gvk` is given (lists leave them out).
     pub fn write_json(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
-        let text = self.text();
-        out.reserve(text.len() + SPLICED_BYTES);
+        out.reserve(self.body.len() + SPLICED_BYTES);
         out.push(b'{');
         if let Some(gvk) = gvk {
             out.extend_from_slice(br#""kind":""#);
@@ -199,12 +168,12 @@ impl Object {
         out.extend_from_slice(br#""metadata":{"resourceVersion":""#);
         self.revision.write(out);
         out.extend_from_slice(br#"","#);
-        out.extend_from_slice(&text[BODY_START.len()..]);
+        out.extend_from_slice(&self.body[BODY_START.len()..]);
     }
 
     /// The object as a value, with `metadata.resourceVersion`, and with `kind` and `apiVersion` where `gvk` is given.
     pub fn value(&self, gvk: Option<&Gvk>) -> Value {
-        let mut value: Value = parse(&self.text()).unwrap_or_else(|_| self.stand_in());
+        let mut value: Value = parse(&self.body).unwrap_or_else(|_| self.stand_in());
         value["metadata"]["resourceVersion"] = Value::String(self.revision.to_string());
         if let (Some(gvk), Some(map)) = (gvk, value.as_object_mut()) {
             map.insert("kind".into(), Value::String(gvk.kind.to_string()));
@@ -215,10 +184,10 @@ impl Object {
 
     /// Some fields of the object as it is stored: without `kind`, `apiVersion` and `resourceVersion`.
     pub fn fields(&self, fields: Fields) -> Value {
-        fields.read_with(&self.text(), self.parts()).unwrap_or_else(|_| self.stand_in())
+        fields.read_with(&self.body, self.parts()).unwrap_or_else(|_| self.stand_in())
     }
 
-    /// The top-level fields of [`Self::body`], whether it is readable or not.
+    /// The top-level fields of [`Self::body`].
     pub fn outline(&self) -> Outline<'_> {
         Outline::with(&self.body, self.parts())
     }
@@ -248,15 +217,14 @@ fn depth_bound(body: &[u8]) -> usize {
     1 + chunks.map(|(bytes, next)| usize::from(bytes.iter().zip(next).map(opens).sum::<u8>())).sum::<usize>()
 }
 
-fn metadata_in(body: &[u8]) -> &[u8] {
-    first_value(&body[METADATA_START..]).expect("a stored body is JSON")
-}
-
-/// Checks that readers can splice into the body, and reads its metadata.
+/// Checks that readers can parse the body and splice into it, and reads its metadata.
 fn read_body(body: &[u8], old: Option<&Object>) -> Result<(Arc<Metadata>, Layout), serde_json::Error> {
     let text = std::str::from_utf8(body).map_err(serde_json::Error::custom)?;
     if !body.starts_with(BODY_START) || body.get(BODY_START.len()) != Some(&b'"') {
         return Err(serde_json::Error::custom("the body does not start with metadata"));
+    }
+    if depth_bound(body) > READ_DEPTH_MAX && depth(body) > READ_DEPTH_MAX {
+        return Err(serde_json::Error::custom(format!("the body nests more than {READ_DEPTH_MAX} levels")));
     }
     match read_regular(body, old) {
         Some(read) => Ok(read),
@@ -320,7 +288,7 @@ mod tests {
             text,
             r#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"resourceVersion":"7","name":"a"},"data":{"k":"v"}}"#
         );
-        assert_eq!(&*object.metadata_json(), br#"{"name":"a"}"#);
+        assert_eq!(object.metadata_json(), br#"{"name":"a"}"#);
         assert_eq!(object.value(Some(&CONFIG_MAP)), serde_json::from_str::<Value>(&text).unwrap());
     }
 
@@ -355,7 +323,7 @@ mod tests {
     }
 
     /// A ConfigMap as a log may hold it, with something at each of two places that nests as deeply as asked.
-    fn stored(managed: usize, data: usize) -> Object {
+    fn stored(managed: usize, data: usize) -> Result<Object, DecodeError> {
         let nested = |levels: usize| format!("{}1{}", r#"{"f:x":"#.repeat(levels), "}".repeat(levels));
         let body = format!(
             r#"{{"metadata":{{"finalizers":["a/b"],"labels":{{"x":"y"}},"managedFields":[{{"fieldsV1":{}}}],"name":"a","namespace":"default","uid":"u"}},"data":{}}}"#,
@@ -363,40 +331,19 @@ mod tests {
             nested(data)
         );
         let key = ObjectKey::new(CONFIG_MAPS, "default", "a");
-        Object::from_body(key, Revision(7), body.into(), Attributes::new()).unwrap()
+        Object::from_body(key, Revision(7), body.into(), Attributes::new())
     }
 
     #[test]
-    fn a_body_is_readable_up_to_the_depth_that_the_parser_reads() {
+    fn a_body_is_accepted_up_to_the_depth_that_the_parser_reads() {
         let deepest = READ_DEPTH_MAX - 1;
-        assert!(stored(1, deepest).is_readable());
-        assert_eq!(stored(1, deepest).value(None)["metadata"]["managedFields"][0]["fieldsV1"]["f:x"], 1);
-        assert!(!stored(1, deepest + 1).is_readable());
-        let value = stored(1, deepest).value(None);
+        let value = stored(1, deepest).unwrap().value(None);
+        assert_eq!(value["metadata"]["managedFields"][0]["fieldsV1"]["f:x"], 1);
         assert!(is_deeper_than(&value, READ_DEPTH_MAX - 1) && !is_deeper_than(&value, READ_DEPTH_MAX));
-        assert!(serde_json::from_slice::<Value>(stored(1, deepest + 1).body()).is_err(), "the bound is the parser's");
-    }
-
-    #[test]
-    fn of_a_body_that_nests_too_deeply_readers_get_what_can_be_read() {
-        let object = stored(2_000, 3);
-        assert!(!object.is_readable());
-        let value = object.value(Some(&CONFIG_MAP));
-        assert_eq!(value["data"]["f:x"]["f:x"]["f:x"], 1, "only the managed fields are lost: {value}");
-        assert!(value["metadata"]["managedFields"].is_null());
-        let mut text = Vec::new();
-        object.write_json(Some(&CONFIG_MAP), &mut text);
-        assert_eq!(serde_json::from_slice::<Value>(&text).unwrap(), value);
-        assert_eq!(object.decode::<Value>().unwrap()["metadata"]["uid"], "u");
-        assert!(object.body().len() > 10_000, "what is stored stays as it is");
-
-        let object = stored(1, 100_000);
-        let value = object.value(None);
-        let metadata = json!({"name": "a", "namespace": "default", "uid": "u", "labels": {"x": "y"}, "finalizers": ["a/b"],
-            "resourceVersion": "7"});
-        assert_eq!(value, json!({ "metadata": metadata }));
-        assert_eq!(object.fields(Fields::Only(&[("data", Fields::All)])), json!({}));
-        assert_eq!(serde_json::from_slice::<Value>(&object.metadata_json()).unwrap()["name"], "a");
+        assert!(serde_json::from_str::<Value>(&format!("[{value}]")).is_err(), "the bound is the parser's");
+        for (managed, data) in [(1, deepest + 1), (2_000, 3), (1, 100_000)] {
+            assert_eq!(stored(managed, data).unwrap_err().source.to_string(), "the body nests more than 127 levels");
+        }
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Scaled {
     pub fn of(object: &Object) -> Option<Self> {
         // Few Deployments have the annotation, and connections wait while this function decodes.
         let is_live = object.metadata().deletion_timestamp.is_none();
-        str::from_utf8(&object.metadata_json()).ok().filter(|_| is_live)?.find(ANNOTATION)?;
+        str::from_utf8(object.metadata_json()).ok().filter(|_| is_live)?.find(ANNOTATION)?;
         let value = object.value(None);
         let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
         let status = |name: &str| value["status"][name].as_i64().unwrap_or(0);

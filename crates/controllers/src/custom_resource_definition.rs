@@ -88,7 +88,7 @@ fn approval(definition: &Definition) -> Option<(&'static str, &'static str, Stri
     if !Definition::needs_approval(&definition.group_resource.group) {
         return None;
     }
-    let metadata = ANNOTATION.read(&definition.object.metadata_json()).ok()?;
+    let metadata = ANNOTATION.read(definition.object.metadata_json()).ok()?;
     Some(match ObjectMeta(&metadata).annotations().get(Definition::APPROVAL)? {
         why if why.starts_with("unapproved") => ("False", "UnapprovedAnnotation", format!("not approved: {why:?}")),
         url => ("True", "ApprovedAnnotation", format!("approved in {url}")),

@@ -166,7 +166,6 @@ impl Draft<'_> {
             None => Object::from_body(key.clone(), self.revision, body, attributes),
         };
         let new = Arc::new(new.map_err(|error| Refused::Malformed(error.key))?);
-        tell_unreadable(&new);
         self.edits.objects.push((key.clone(), Some(new.clone())));
         Ok(new)
     }
@@ -183,14 +182,6 @@ impl Draft<'_> {
             return Outcome { applied: Applied { revision: self.root.revision, objects }, edits: None };
         }
         Outcome { applied: Applied { revision: self.revision, objects }, edits: Some(self.edits) }
-    }
-}
-
-/// Logs an unreadable object that an earlier version accepted. Every member keeps it, and readers get its readable parts.
-pub(crate) fn tell_unreadable(object: &Object) {
-    if !object.is_readable() {
-        let key = object.key();
-        tracing::warn!(%key, "{key} nests too deeply to be read whole: delete it, or replace it with a flatter one");
     }
 }
 

@@ -30,8 +30,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let pod_key = ObjectKey::new(PODS, &context.path.namespace, &name);
     let old = context.view.object(&pod_key).ok_or_else(|| Status::not_found(&PODS, &name))?;
     // The binding decodes only the fields that it reads or changes.
-    let text = old.text();
-    let mut pod = if old.is_readable() { old.outline() } else { Outline::of(&text) };
+    let mut pod = old.outline();
     let (mut metadata, mut spec) = (pod.child("metadata"), pod.child("spec"));
     check_pod(old, &spec, &binding)?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();

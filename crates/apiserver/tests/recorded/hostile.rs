@@ -1,11 +1,11 @@
-//! Unreadable bodies: attempts to store one, and the handling of one that is already stored.
+//! Attempts to store an unreadable body.
 
 use coracle_api::resources::SERVICES;
 use coracle_api::{Attributes, Method, ObjectKey};
-use coracle_store::{Transaction, Write};
+use coracle_store::{Refused, Transaction, Write};
 use serde_json::{Value, json};
 
-use crate::harness::{MAPS, Server, bytes, config_map, names, request};
+use crate::harness::{MAPS, Server, bytes, config_map, request};
 
 const SERVICE: &str = "/api/v1/namespaces/default/services/web";
 
@@ -76,7 +76,7 @@ fn an_object_cannot_grow_beyond_what_a_client_could_send_back() {
 }
 
 #[test]
-fn one_that_lies_there_already_is_listed_changed_and_deleted_like_any_other() {
+fn the_store_refuses_such_a_body_too() {
     let mut server = Server::new();
     let created = server.ok(Method::Post, "/api/v1/namespaces/default/services", service());
     let mut body = created.clone();
@@ -88,16 +88,7 @@ fn one_that_lies_there_already_is_listed_changed_and_deleted_like_any_other() {
     let key = ObjectKey::new(SERVICES, "default", "web");
     let write =
         Write::Put { key: key.clone(), body: coracle_api::canonical_json(&body).into(), attributes: Attributes::new() };
-    server.apply(Transaction { writes: vec![write], ..Transaction::default() }).unwrap();
-    assert!(!server.view().object(&key).unwrap().is_readable());
-
-    let list = server.get("/api/v1/namespaces/default/services");
-    assert_eq!((names(&list), &list["items"][0]["spec"]), (vec!["web".into()], &created["spec"]));
-    let mut table = request(Method::Get, "/api/v1/namespaces/default/services");
-    table.accept = Some("application/json;as=Table;v=v1;g=meta.k8s.io".into());
-    assert_eq!(server.response(table).value()["rows"][0]["cells"][0], "web");
-    let patched = server.merge(SERVICE, json!({"spec": {"selector": {"app": "api"}}})).value();
-    assert_eq!(patched["spec"]["selector"], json!({"app": "api"}));
-    assert!(server.view().object(&key).unwrap().is_readable(), "the next write heals it");
-    server.ok(Method::Delete, SERVICE, Value::Null);
+    let applied = server.apply(Transaction { writes: vec![write], ..Transaction::default() });
+    assert_eq!(applied.unwrap_err(), Refused::Malformed(key));
+    assert_eq!(server.get(SERVICE), created);
 }

@@ -142,17 +142,12 @@ fn write_unreadable(folder: &Path) {
 async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
     let folder = used(1).await;
     write_unreadable(folder.path());
-    let deep = |method| Request::new(method, "/api/v1/namespaces/default/configmaps/deep", UserInfo::default());
-    // First it is in the log, then in the state that a recovery makes of the log.
+    let deep = Request::new(Method::Get, "/api/v1/namespaces/default/configmaps/deep", UserInfo::default());
+    // A start applies the entry, and so does a recovery.
     for _ in 0..2 {
         let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
-        let found = cluster.request(deep(Method::Get)).await;
-        assert_eq!((found.status, &found.value()["data"]["a"]), (200, &"b".into()));
+        assert_eq!(cluster.request(deep.clone()).await.status, 404, "the store refuses the write");
         cluster.shutdown().await;
         coracle::recover(folder.path(), None).unwrap();
     }
-    let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
-    assert_eq!(cluster.request(deep(Method::Delete)).await.status, 200);
-    assert_eq!(cluster.request(deep(Method::Get)).await.status, 404);
-    cluster.shutdown().await;
 }

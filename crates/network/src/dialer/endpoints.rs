@@ -254,7 +254,7 @@ impl SliceEndpoint {
 
     fn at(&self, port: u16) -> Option<Endpoint> {
         let address: IpAddr = self.addresses.first()?.parse().ok()?;
-        // An earlier version let a mapped address in, which may be the machine's own loopback.
+        // A mapped address may be the machine's own loopback. The Dialer does not rely on validation to keep it out.
         if address != address.to_canonical() && !is_reachable(address) {
             return None;
         }

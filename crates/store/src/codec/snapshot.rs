@@ -14,7 +14,7 @@ use coracle_base::wire::{self, Damage, append, take};
 use sha2::{Digest, Sha256};
 
 use super::error;
-use crate::apply::{Edits, tell_unreadable};
+use crate::apply::Edits;
 use crate::root::Root;
 use crate::window::Window;
 use crate::{CodecError, Store, StoreOptions, View};
@@ -117,7 +117,7 @@ fn stored(object: &Object) -> (Revision, &Attributes, &Bytes) {
 
 fn object(key: ObjectKey, (revision, attributes, body): Stored) -> Result<Arc<Object>, Damage> {
     let object = Object::from_body(key, revision, body, attributes);
-    object.inspect(tell_unreadable).map(Arc::new).map_err(|error| format!("{error}: {}", error.source).into())
+    object.map(Arc::new).map_err(|error| format!("{error}: {}", error.source).into())
 }
 
 fn write_window(out: &mut Vec<u8>, window: &Window) {

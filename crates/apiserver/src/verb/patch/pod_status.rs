@@ -72,7 +72,6 @@ fn applies(context: &Context<'_>, old: &Object, options: &WriteOptions) -> bool 
         && context.path.subresource == "status"
         && !options.dry_run
         && is_valid_manager(&options.manager)
-        && old.is_readable()
         && old.metadata().deletion_timestamp.is_none()
         && !admission::may_see(context, Operation::Update)
 }
