@@ -22,6 +22,7 @@ pub mod name;
 mod object;
 pub mod openapi;
 pub mod patch;
+pub mod percent;
 pub mod pod;
 pub mod protobuf;
 pub mod quantity;

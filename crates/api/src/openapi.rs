@@ -5,7 +5,6 @@
 //! change for a registry, so the server caches them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
@@ -60,10 +59,7 @@ pub fn document(
 
 /// The hash of a document, which its address in the index carries and its `ETag` is: SHA-512 in capital hexadecimal digits.
 pub fn hash(document: &[u8]) -> String {
-    Sha512::digest(document).iter().fold(String::with_capacity(128), |mut text, byte| {
-        write!(text, "{byte:02X}").expect("a text is written to memory");
-        text
-    })
+    format!("{:X}", Sha512::digest(document))
 }
 
 /// The body of `/openapi/v3`: the address of every document, from its path (see [`document_path`]) and hash.

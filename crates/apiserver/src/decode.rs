@@ -1,7 +1,5 @@
 //! Bodies as values: JSON, YAML or protobuf, checked against the schema table, with Kubernetes' error messages.
 
-use std::fmt::Write as _;
-
 use coracle_api::decode::{DecodeError, Decoded, Strictness, TypeMeta, decode_json, decode_value};
 use coracle_api::json::set_kind;
 use coracle_api::protobuf::Envelope;
@@ -232,10 +230,7 @@ fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
             format!("{}{more}", String::from_utf8_lossy(&body[..end]))
         }
         _ => {
-            let mut hex = String::new();
-            for byte in body.iter().take(SUMMARY_BYTES) {
-                write!(hex, "{byte:02x}").expect("a text is written to memory");
-            }
+            let hex = hex::encode(&body[..body.len().min(SUMMARY_BYTES)]);
             if body.len() > SUMMARY_BYTES { format!("{hex} ...") } else { hex }
         }
     };

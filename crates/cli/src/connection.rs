@@ -336,6 +336,5 @@ fn certificates(pem: &str) -> Result<Vec<Vec<u8>>> {
 
 /// Percent-encodes a query's value.
 pub(crate) fn encode(text: &str) -> String {
-    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~/:".contains(byte);
-    text.bytes().map(|byte| if plain(&byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    coracle::api::percent::encode(text, "-._~/:")
 }

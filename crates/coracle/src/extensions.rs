@@ -114,10 +114,7 @@ impl Process {
 }
 
 fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error> {
-    let escaped = |text: &str| -> String {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._*".contains(&byte);
-        text.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
-    };
+    let escaped = |text: &str| coracle_api::percent::encode(text, "/-._*");
     let query: Vec<_> = request.query.iter().map(|(name, value)| format!("{name}={}", escaped(value))).collect();
     let mut sent = http::Request::builder()
         .method(format!("{:?}", request.method).to_uppercase().as_str())

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
-use coracle_api::{Method, Request, Status, UserInfo};
+use coracle_api::{Method, Request, Status, UserInfo, percent};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_engine::{Answer, Published as _, unavailable};
@@ -352,35 +352,19 @@ fn passed_headers(headers: &HeaderMap) -> Vec<(String, String)> {
 }
 
 fn decode_path(path: &str) -> Result<String, Status> {
-    percent_decode(path, false).ok_or_else(|| Status::bad_request("the path is not percent-encoded UTF-8"))
+    percent::decode_text(path).ok_or_else(|| Status::bad_request("the path is not percent-encoded UTF-8"))
 }
 
 /// The pairs of a query; a pair that cannot be decoded is left out, as Go's parser does.
 pub(crate) fn query(text: &str) -> Vec<(String, String)> {
+    let decode = |text: &str| percent::decode_text(&text.replace('+', " "));
     text.split('&')
         .filter(|pair| !pair.is_empty())
         .filter_map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Some((percent_decode(name, true)?, percent_decode(value, true)?))
+            Some((decode(name)?, decode(value)?))
         })
         .collect()
-}
-
-fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'%' => {
-                let digit = |byte: Option<u8>| byte.and_then(|b| char::from(b).to_digit(16));
-                let (high, low) = (digit(bytes.next())?, digit(bytes.next())?);
-                out.push((high * 16 + low) as u8);
-            }
-            b'+' if plus_is_space => out.push(b' '),
-            other => out.push(other),
-        }
-    }
-    String::from_utf8(out).ok()
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ impl Identity {
         use sha2::{Digest as _, Sha256};
 
         let digest = Sha256::digest(self.authority.certificate.as_bytes());
-        digest.iter().take(4).fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+        hex::encode(&digest[..4])
     }
 
     /// The certificate of the authority that a data directory has; `None` where the directory has none.

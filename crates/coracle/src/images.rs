@@ -251,8 +251,7 @@ mod wasm {
     }
 
     fn builtin_record(image: &Image) -> ImageRecord {
-        let digest =
-            Sha256::digest(&image.bytes).iter().fold("sha256:".to_owned(), |text, byte| text + &format!("{byte:02x}"));
+        let digest = format!("sha256:{:x}", Sha256::digest(&image.bytes));
         ImageRecord {
             name: image.name.clone(),
             digest,

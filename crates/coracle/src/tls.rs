@@ -2,7 +2,6 @@
 //!
 //! Keys come from the operating system's randomness, never from the seeded generator.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
 
@@ -273,7 +272,7 @@ pub(crate) fn fingerprint_of(certificate: &CertificateDer<'_>) -> Option<String>
 
 /// The SHA-256 of some bytes, in hexadecimal.
 pub(crate) fn fingerprint(bytes: &[u8]) -> String {
-    hexadecimal(&Sha256::digest(bytes))
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// The user that a verified client certificate is about: its common name, in the groups of its organizations.
@@ -306,15 +305,7 @@ fn validity(days: i64) -> (time::OffsetDateTime, time::OffsetDateTime) {
 pub(crate) fn random_token() -> Result<String, Error> {
     let mut bytes = [0_u8; 32];
     provider().secure_random.fill(&mut bytes).map_err(|_| Error::randomness())?;
-    Ok(hexadecimal(&bytes))
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
+    Ok(hex::encode(bytes))
 }
 
 #[cfg(test)]

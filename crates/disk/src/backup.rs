@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, Files, Machine};
-use crate::seal::{OpenError, SALT, Sealer, hexadecimal, random};
+use crate::seal::{OpenError, SALT, Sealer, random};
 use crate::{Error, ErrorKind, Remedy, durable};
 
 const MAGIC: &[u8; 8] = b"corback\0";
@@ -304,7 +304,7 @@ fn open_contents(head: &[u8], mut rest: &[u8], sealer: &Sealer) -> Result<Backup
 
 /// The value that binds pieces to their head.
 fn binding(head: &[u8]) -> String {
-    hexadecimal(&Sha256::digest(head))
+    hex::encode(Sha256::digest(head))
 }
 
 fn purpose(binding: &str, number: u64, last: bool) -> String {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coracle_raft::MemberId;
 
 use crate::files::{self, Files, folder_of, machine, make_folders};
-use crate::seal::{Sealer, hexadecimal, random};
+use crate::seal::{Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
 
@@ -197,7 +197,7 @@ pub fn has_log(folder: &Path) -> bool {
 fn random_name() -> Result<String, Error> {
     let mut bytes = [0; KEY_NAME_BYTES];
     random(&mut bytes)?;
-    Ok(hexadecimal(&bytes))
+    Ok(hex::encode(bytes))
 }
 
 #[cfg(test)]

@@ -152,7 +152,7 @@ impl Sealer {
     fn write(&self, files: &dyn Files) -> Result<(), Error> {
         let mut text = HEADING.to_owned();
         for key in &self.keys {
-            text.push_str(&hexadecimal(&key.bytes));
+            text.push_str(&hex::encode(key.bytes));
             text.push('\n');
         }
         durable::replace(files, &self.path, text.as_bytes()).map_err(|source| Error::file("write", &self.path, source))
@@ -175,12 +175,7 @@ impl Key {
 
     fn parse(line: &str) -> Option<Self> {
         let mut bytes = [0; 32];
-        if line.len() != 64 || !line.is_ascii() {
-            return None;
-        }
-        for (index, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&line[2 * index..2 * index + 2], 16).ok()?;
-        }
+        hex::decode_to_slice(line, &mut bytes).ok()?;
         Some(Self::new(bytes))
     }
 
@@ -201,13 +196,6 @@ fn associated(purpose: &str, head: &[u8]) -> Vec<u8> {
 pub(crate) fn random(bytes: &mut [u8]) -> Result<(), Error> {
     let none = |_| Error::new(ErrorKind::Randomness, "the operating system gives no randomness");
     SystemRandom::new().fill(bytes).map_err(none)
-}
-
-pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 #[cfg(test)]

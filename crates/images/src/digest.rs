@@ -2,7 +2,6 @@
 //!
 //! A first start waits for the digest, and ring is faster than sha2 on processors without SHA instructions.
 
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 
@@ -31,8 +30,5 @@ pub(crate) fn digest_of(file: &mut File) -> std::io::Result<String> {
 }
 
 fn text(hash: &[u8]) -> String {
-    hash.iter().fold("sha256:".to_owned(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("sha256:{}", hex::encode(hash))
 }

@@ -270,7 +270,7 @@ pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::E
     for (key, values) in &user.extra {
         let escaped = key.bytes().map(|byte| match byte {
             b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
-            other => format!("%{other:02x}"),
+            other => percent_encoding::percent_encode_byte(other).to_owned(),
         });
         let name = format!("x-remote-extra-{}", escaped.collect::<String>());
         values.iter().try_for_each(|value| add(&name, value))?;

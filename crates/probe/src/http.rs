@@ -76,15 +76,19 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>, authority: 
 /// When the other end speaks no TLS, or none that is understood here.
 #[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
 pub async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<TlsStream<Compat<ByteStream>>, String> {
-    let provider = Arc::new(ring::default_provider());
-    let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
-        .with_no_client_auth();
+    let config = unverified_client(Arc::new(ring::default_provider())).map_err(|error| error.to_string())?;
     let connector = TlsConnector::from(Arc::new(config));
     connector.connect(name, stream.compat()).await.map_err(|error| error.to_string())
+}
+
+/// The configuration of a TLS client that accepts every certificate. The server still proves that it has the certificate's key.
+///
+/// # Errors
+///
+/// When the provider supports neither TLS 1.2 nor 1.3.
+pub fn unverified_client(provider: Arc<CryptoProvider>) -> Result<ClientConfig, rustls::Error> {
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))).with_no_client_auth())
 }
 
 async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empty<Bytes>>) -> Result<u16, Failed> {
@@ -120,11 +124,10 @@ fn request(authority: &str, path: &str, headers: &[(String, String)]) -> Result<
     Ok(request)
 }
 
-/// Takes every certificate, and still asks for a proof of the key in it.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

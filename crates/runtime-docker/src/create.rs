@@ -37,7 +37,7 @@ const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
     let Sandbox { hostname, address, namespaces, host_ports, sysctls, .. } = sandbox;
     let text = serde_json::to_vec(&(hostname, address, namespaces, host_ports, sysctls)).unwrap_or_default();
-    Sha256::digest(text).iter().take(16).fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    format!("{:x}", Sha256::digest(text))[..32].to_owned()
 }
 
 /// The container that holds a pod's namespaces. `protected`: the kernel ends it last when memory is short. It has a whole share of the

@@ -166,7 +166,7 @@ fn tar(files: &[(&str, &[u8], u32)]) -> io::Result<Vec<u8>> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    format!("{:x}", Sha256::digest(bytes))
 }
 
 #[cfg(test)]

@@ -50,10 +50,7 @@ impl Trace {
 
     /// The digest of everything up to now, in hexadecimal.
     pub(crate) fn digest(&self) -> String {
-        self.digest.clone().finalize().iter().fold(String::new(), |mut text, byte| {
-            write!(text, "{byte:02x}").expect("a string takes any text");
-            text
-        })
+        format!("{:x}", self.digest.clone().finalize())
     }
 
     /// The last lines.

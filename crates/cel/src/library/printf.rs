@@ -1,7 +1,5 @@
 //! `'%s: %d'.format([..])`, in version 2 of cel-go's string library, which writes numbers for the locale en-US.
 
-use std::fmt::Write as _;
-
 use super::convert;
 use super::strings::quote;
 use crate::meter::{Meter, Outcome, fault};
@@ -82,10 +80,7 @@ fn clause<'a>(m: &Meter<'a>, letter: char, precision: usize, value: Val<'a>) -> 
         ('x', Uint(number)) => format!("{number:x}"),
         ('b', Bool(value)) => u8::from(value).to_string(),
         ('x', Str(text)) => clause(m, 'x', 0, Bytes(text.as_bytes()))?,
-        ('x', Bytes(bytes)) => bytes.iter().fold(String::new(), |mut hex, byte| {
-            let _ = write!(hex, "{byte:02x}");
-            hex
-        }),
+        ('x', Bytes(bytes)) => hex::encode(bytes),
         ('f' | 'e', Str(name @ ("NaN" | "Infinity" | "-Infinity"))) => name.replace("Infinity", "∞"),
         ('f' | 'e', Double(number)) if !number.is_finite() => number.to_string().replace("inf", "∞"),
         ('f', Double(number)) => {

@@ -3,7 +3,8 @@
 //! The `url` crate follows the browsers' standard. It drops default ports, rewrites hosts and paths, and refuses a bare path.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+
+use coracle_api::percent;
 
 use crate::Type;
 use crate::meter::{Meter, Outcome, fault};
@@ -87,15 +88,7 @@ fn split_port(host: &str) -> (&str, &str) {
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, String> {
-    let mut pieces = text.split('%');
-    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces {
-        let (digits, rest) = piece.split_at(piece.ceil_char_boundary(2));
-        let byte = u8::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 2 && !digits.starts_with('+'));
-        bytes.push(byte.ok_or_else(|| format!("invalid URL escape \"%{digits}\""))?);
-        bytes.extend(rest.bytes());
-    }
-    Ok(bytes)
+    percent::decode(text).map_err(|error| error.to_string())
 }
 
 /// The path as it was written if that is a valid encoding, and otherwise encoded anew.
@@ -103,15 +96,7 @@ fn escaped(path: &str) -> String {
     if path.chars().all(|c| is_among(c, "-_.~$&+,/:;=@!'()*[]%")) {
         return path.to_owned();
     }
-    let mut out = String::new();
-    for byte in decode(path).unwrap_or_default() {
-        let _ = if is_among(byte.into(), "-_.~$&+,/:;=@") {
-            out.write_char(byte.into())
-        } else {
-            write!(out, "%{byte:02X}")
-        };
-    }
-    out
+    percent::encode(decode(path).unwrap_or_default(), "-_.~$&+,/:;=@")
 }
 
 fn query<'a>(m: &Meter<'a>, query: &str) -> Outcome<'a> {

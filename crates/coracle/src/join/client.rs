@@ -9,9 +9,8 @@ use coracle_disk::{DataDirectory, Life};
 use http::{Method, Request, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -76,9 +75,8 @@ pub(crate) async fn join(
         worker: options.worker,
     };
     let body = serde_json::to_vec(&application).unwrap_or_default();
-    let trusted = tls(rustls::ClientConfig::builder_with_provider(provider()), |builder| {
-        Ok(builder.with_root_certificates(authority.roots()?).with_no_client_auth())
-    })?;
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let trusted = builder.map_err(|e| Error::tls(&e))?.with_root_certificates(authority.roots()?).with_no_client_auth();
     let answer = ask(address, trusted, Method::POST, JOIN_PATH, body).await?;
     let damaged = |source| Error::new(ErrorKind::Join, format!("{address} gave no sensible answer")).because(source);
     let Admission { id, name, members, identity } = serde_json::from_slice(&answer).map_err(damaged)?;
@@ -98,11 +96,8 @@ pub(crate) async fn join(
 
 /// The authority of the cluster, if it is the one that the token names. Nothing secret is sent to learn that.
 async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error> {
-    let anybody = tls(rustls::ClientConfig::builder_with_provider(provider()), |builder| {
-        let any = Arc::new(Anybody);
-        Ok(builder.dangerous().with_custom_certificate_verifier(any).with_no_client_auth())
-    })?;
-    let certificate = ask(address, anybody, Method::GET, CA_PATH, Vec::new()).await?;
+    let unverified = coracle_probe::unverified_client(provider()).map_err(|e| Error::tls(&e))?;
+    let certificate = ask(address, unverified, Method::GET, CA_PATH, Vec::new()).await?;
     let certificate = String::from_utf8_lossy(&certificate).into_owned();
     if ca_hash(&certificate).as_deref() == Some(token.ca.as_str()) {
         return Ok(Authority { certificate, key: String::new() });
@@ -112,26 +107,15 @@ async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error>
     Err(Error::new(ErrorKind::Join, message))
 }
 
-type Builder = rustls::ConfigBuilder<rustls::ClientConfig, rustls::WantsVersions>;
-type Versioned = rustls::ConfigBuilder<rustls::ClientConfig, rustls::WantsVerifier>;
-
-fn tls(
-    builder: Builder,
-    verify: impl FnOnce(Versioned) -> Result<rustls::ClientConfig, Error>,
-) -> Result<TlsConnector, Error> {
-    let builder = builder.with_safe_default_protocol_versions().map_err(|e| Error::tls(&e))?;
-    Ok(TlsConnector::from(Arc::new(verify(builder)?)))
-}
-
 /// A request to a member, and its answer.
-async fn ask(address: &str, tls: TlsConnector, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, Error> {
+async fn ask(address: &str, tls: ClientConfig, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, Error> {
     let unreachable = |source: &dyn std::fmt::Display| {
         Error::new(ErrorKind::Join, format!("cannot reach the cluster at {address}: {source}"))
     };
     let connecting = timeout(CONNECT_WAIT, TcpStream::connect(address)).await;
     let stream = connecting.map_err(|_| unreachable(&"no answer in time"))?.map_err(|error| unreachable(&error))?;
     let name = ServerName::try_from(NAME).map_err(|e| Error::tls(&e))?;
-    let stream = timeout(CONNECT_WAIT, tls.connect(name, stream)).await;
+    let stream = timeout(CONNECT_WAIT, TlsConnector::from(Arc::new(tls)).connect(name, stream)).await;
     let stream = stream.map_err(|_| unreachable(&"no answer in time"))?.map_err(|error| unreachable(&error))?;
     let asking = async {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -153,45 +137,4 @@ async fn ask(address: &str, tls: TlsConnector, method: Method, path: &str, body:
     let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let why = status["message"].as_str().map_or_else(|| format!("{address} answers {code}"), str::to_owned);
     Err(Error::new(ErrorKind::Join, why))
-}
-
-/// Accepts any server. The caller compares the answer with the token's hash before it sends a secret.
-#[derive(Debug)]
-struct Anybody;
-
-impl ServerCertVerifier for Anybody {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, &algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
-    }
 }

@@ -73,20 +73,7 @@ fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
 
 /// Percent-decodes the key of an extra value. An invalid escape stays unchanged.
 fn unescaped(key: &str) -> String {
-    let mut bytes = Vec::with_capacity(key.len());
-    let mut rest = key.as_bytes();
-    while let [first, behind @ ..] = rest {
-        rest = behind;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let digit = |at: usize| behind.get(at).and_then(|byte| char::from(*byte).to_digit(16));
-        let (Some(high), Some(low)) = (digit(0), digit(1)) else { return key.to_owned() };
-        bytes.push((high * 16 + low) as u8);
-        rest = &behind[2..];
-    }
-    String::from_utf8(bytes).unwrap_or_else(|_| key.to_owned())
+    coracle_api::percent::decode_text(key).unwrap_or_else(|| key.to_owned())
 }
 
 /// Adds the groups that a user's name implies.
