@@ -15,7 +15,7 @@ use coracle_api::{Fields, Gvk, Registry, Resource, Status, openapi};
 use coracle_kinds::custom::ScalePaths;
 use coracle_kinds::rules::Rules;
 use coracle_kinds::validation::field::invalid_cause;
-use coracle_store::{Settlement, View};
+use coracle_store::{DeferredOp, View};
 use serde_json::Value;
 
 use self::conversion::Webhook;
@@ -96,11 +96,11 @@ impl Custom {
     }
 
     /// The condition under which a new object may be stored: its definition is not terminating.
-    pub(crate) fn admit_creation(&self, name: &str) -> Result<Settlement, Status> {
+    pub(crate) fn admit_creation(&self, name: &str) -> Result<DeferredOp, Status> {
         if self.definition.object.metadata().deletion_timestamp.is_some() {
             return Err(definition_terminating(&self.definition.group_resource, name));
         }
-        Ok(Settlement::NotTerminating(self.definition.object.key().clone()))
+        Ok(DeferredOp::NotTerminating(self.definition.object.key().clone()))
     }
 
     /// Whether the definition is gone from a view, or has another `spec` there.

@@ -209,7 +209,7 @@ impl Cluster {
     /// Why this process cannot have the host's network ([`ClusterBuilder::host_network`]), as a sentence.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
-        return self.site.hands.missing();
+        return self.site.privileged.missing();
         #[cfg(not(target_os = "linux"))]
         return Some(
             "only on Linux are containers and this machine led to Services and pods by their addresses".into(),

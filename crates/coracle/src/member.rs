@@ -17,7 +17,7 @@ use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Turns};
 use coracle_network::dns::Upstream;
 #[cfg(target_os = "linux")]
-use coracle_network::host_network::Hands;
+use coracle_network::host_network::Privileged;
 use coracle_network::scale_to_zero::Scaler;
 use coracle_network::services::OpenPorts;
 use coracle_network::traffic::Traffic;
@@ -68,7 +68,7 @@ const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 pub(crate) struct Site {
     /// The process or helper that changes the host's network for them.
     #[cfg(target_os = "linux")]
-    pub(crate) hands: Arc<Hands>,
+    pub(crate) privileged: Arc<Privileged>,
     pub(crate) settings: ClusterBuilder,
     pub(crate) identity: Arc<Identity>,
     pub(crate) directory: Option<DataDirectory>,

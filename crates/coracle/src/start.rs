@@ -11,7 +11,7 @@ use coracle_base::{Rng, Timestamp};
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::MemberRecord;
 #[cfg(target_os = "linux")]
-use coracle_network::host_network::Hands;
+use coracle_network::host_network::Privileged;
 use coracle_raft::MemberId;
 use coracle_store::View;
 use futures_util::future::{BoxFuture, join_all};
@@ -91,17 +91,17 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
         let addresses = listeners.iter().map(|(id, (_, address))| (*id, *address)).collect();
         #[cfg(target_os = "linux")]
-        let hands = {
+        let privileged = {
             #[cfg(feature = "docker")]
             let helpers = docker::helpers(&options, &identity);
             #[cfg(not(feature = "docker"))]
             let helpers = None;
-            Arc::new(Hands::new(helpers))
+            Arc::new(Privileged::new(helpers))
         };
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         let site = Arc::new(Site {
             #[cfg(target_os = "linux")]
-            hands,
+            privileged,
             settings: options,
             identity: Arc::new(identity),
             directory,

@@ -35,39 +35,39 @@ pub(crate) async fn respond(
     process: &Arc<Process>,
     tunnel: TunnelSpec,
     websocket: Option<WebSocketUpgrade>,
-    (parts, place): (&Parts, Option<Arc<StreamPlace>>),
+    (parts, permit): (&Parts, Option<Arc<StreamPlace>>),
     body: Body,
 ) -> Result<Response<Body>, Status> {
     let plane = || Arc::clone(&process.data_plane);
-    let place = place.map(|place| place as _);
+    let permit = permit.map(|permit| permit as _);
     match tunnel {
         TunnelSpec::Log { pod: (namespace, name, uid), container, options, .. } => {
             let log = log(process, &namespace, &name, &uid, &container, options)?;
             match websocket {
-                Some(websocket) => in_messages(websocket, log, process.access.requests.limits().stall, place),
+                Some(websocket) => in_messages(websocket, log, process.access.requests.limits().stall, permit),
                 None => Ok(text(log)),
             }
         }
         TunnelSpec::PortForward { node, pod: (_, name, uid), ports } => {
-            let target = port_forward::Target { plane: plane(), node, name, uid, place };
+            let target = port_forward::Target { plane: plane(), node, name, uid, permit };
             port_forward::respond(target, ports, websocket, parts)
         }
         TunnelSpec::Session { node, pod: (_, _, pod), container, command, streams } => {
             let SessionStreams { stdin, stdout, stderr, tty } = streams;
             let kind = command.map_or(SessionKind::Attach, SessionKind::Exec);
             let session = SessionSpec { pod, container, kind, stdin, stdout, stderr, tty };
-            session::respond(session::Target { plane: plane(), node, session, place }, websocket, parts).await
+            session::respond(session::Target { plane: plane(), node, session, permit }, websocket, parts).await
         }
         TunnelSpec::Proxy { namespace, resource, name, port, https, .. } => {
             let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
-            let target = proxy::Target { namespace, resource, name, port, https, client, place };
+            let target = proxy::Target { namespace, resource, name, port, https, client, permit };
             proxy::respond(&process.data_plane, target, parts, body).await
         }
         TunnelSpec::Aggregated { backend, user, body } => {
             let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
             let (extensions, plane) = (&process.extensions, &process.data_plane);
             let server = extensions.server(backend)?;
-            Box::pin(extensions.client.pass_on(plane, &server, (&user, client), (parts, body), place)).await
+            Box::pin(extensions.client.pass_on(plane, &server, (&user, client), (parts, body), permit)).await
         }
         _ => Err(Status::failure(501, Some(Reason::ServiceUnavailable), "this stream is not served yet")),
     }
@@ -121,7 +121,7 @@ fn in_messages(
     websocket: WebSocketUpgrade,
     log: Body,
     stall: Duration,
-    place: tunnel::Place,
+    permit: tunnel::StreamPermit,
 ) -> Result<Response<Body>, Status> {
     let (websocket, protocol) = tunnel::agree(websocket, &LOG_PROTOCOLS)?;
     let message = move |piece: Bytes| match protocol {
@@ -130,7 +130,7 @@ fn in_messages(
     };
     let pieces = log.into_data_stream().filter_map(|piece| std::future::ready(piece.ok()));
     let messages = stream::iter([Bytes::new()]).chain(pieces).map(message);
-    Ok(tunnel::tell(websocket, messages, stall, place))
+    Ok(tunnel::tell(websocket, messages, stall, permit))
 }
 
 fn text(body: Body) -> Response<Body> {

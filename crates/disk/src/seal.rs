@@ -4,7 +4,7 @@
 //! safe for any number of records. No nonce derives from a log position, which may be written twice. Each text is bound to its
 //! purpose, so none can stand in for another.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 

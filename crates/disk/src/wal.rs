@@ -319,7 +319,7 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
         0 => None,
         index => Some(load_snapshot(directory, index).map_err(|error| error.advise(Remedy::Replace))?),
     };
-    log.settle().map_err(|source| Error::file("write", &path, source))?;
+    log.make_durable().map_err(|source| Error::file("write", &path, source))?;
     // No snapshot is being saved now. Any other is the leftover of a process that ended before the log named it.
     let named = snapshot_name(log.snapshot());
     remove_snapshots(directory, |name| name != named);

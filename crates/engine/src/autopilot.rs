@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_base::Instant;
-use coracle_raft::{MemberId, Membership, MembershipChange, PeerStatus, Place, Status};
+use coracle_raft::{MemberId, Membership, MembershipChange, PeerStatus, Status, Suffrage};
 
 use crate::members::{MemberRecord, Wants};
 
@@ -125,8 +125,8 @@ impl Group<'_> {
         let membership = self.membership();
         let leaving = membership.members().into_iter().find_map(|id| {
             let place = match self.wants(id)? {
-                Wants::Removed => Place::Outside,
-                Wants::Worker if membership.voters.contains(&id) => Place::Learner,
+                Wants::Removed => Suffrage::Outside,
+                Wants::Worker if membership.voters.contains(&id) => Suffrage::Learner,
                 _ => return None,
             };
             Some((id, place))
@@ -158,7 +158,7 @@ impl Group<'_> {
         let members = self.membership().members();
         let comes = |record: &&MemberRecord| record.wants != Wants::Removed && !members.contains(&record.id);
         let next = self.records.iter().find(comes)?;
-        Some(Step::Change(MembershipChange::one(next.id, Place::Learner)))
+        Some(Step::Change(MembershipChange::one(next.id, Suffrage::Learner)))
     }
 
     fn promote(&self) -> Option<Step> {
@@ -175,7 +175,7 @@ impl Group<'_> {
         if chosen.is_empty() {
             return None;
         }
-        Some(Step::Change(MembershipChange(chosen.into_iter().map(|id| (id, Place::Voter)).collect())))
+        Some(Step::Change(MembershipChange(chosen.into_iter().map(|id| (id, Suffrage::Voter)).collect())))
     }
 
     /// A spare for a voter that has been silent for too long, which stays as a learner in case it comes back.
@@ -189,7 +189,7 @@ impl Group<'_> {
         let spare = *self.eligible(true).first()?;
         let mut voters: Vec<MemberId> = membership.voters.iter().copied().filter(|voter| *voter != dead).collect();
         voters.push(spare);
-        let change = MembershipChange(BTreeMap::from([(dead, Place::Learner), (spare, Place::Voter)]));
+        let change = MembershipChange(BTreeMap::from([(dead, Suffrage::Learner), (spare, Suffrage::Voter)]));
         self.is_safe(&voters).then_some(Step::Change(change))
     }
 

@@ -131,8 +131,8 @@ impl ControlPlane {
         let saved = log.as_ref().map_or((0, 0), |log| (log.snapshot.mark.index, log.snapshot.mark.term));
         let behind = log.iter().flat_map(|log| &log.entries).filter(|entry| entry.index > saved.0);
         let log_bytes = behind.map(|entry| entry.data.len()).sum();
-        let known = log.as_ref().map(|log| log.snapshot.membership.place(options.raft.id));
-        let belonged = known.is_some_and(|place| place != raft::Place::Outside);
+        let known = log.as_ref().map(|log| log.snapshot.membership.suffrage(options.raft.id));
+        let belonged = known.is_some_and(|suffrage| suffrage != raft::Suffrage::Outside);
         let store = store.unwrap_or_else(|| Store::new(options.store.clone()));
         let view = store.view();
         let last_time = view.time();
@@ -329,7 +329,7 @@ impl ControlPlane {
     /// A message of another member.
     fn hear(&mut self, now: Now, from: raft::MemberId, message: PeerMessage, out: &mut Vec<Output>) {
         self.heard = now.mono;
-        if self.membership().place(from) == raft::Place::Outside
+        if self.membership().suffrage(from) == raft::Suffrage::Outside
             && MemberRecord::find(&self.view, from).is_some_and(|record| record.wants == Wants::Removed)
             && message != PeerMessage::Removed
         {
@@ -434,7 +434,7 @@ impl ControlPlane {
 
     /// Handles a change of the group, which may exclude this member.
     fn belongs(&mut self, membership: raft::Membership, out: &mut Vec<Output>) {
-        let belongs = membership.place(self.options.raft.id) != raft::Place::Outside;
+        let belongs = membership.suffrage(self.options.raft.id) != raft::Suffrage::Outside;
         out.push(Output::Membership(membership));
         if std::mem::replace(&mut self.belonged, belongs) && !belongs {
             out.push(Output::Removed);
@@ -509,7 +509,7 @@ impl ControlPlane {
     /// learner that was removed while away would never get another message.
     fn ask_around(&mut self, now: Now, out: &mut Vec<Output>) {
         if now.mono.saturating_since(self.heard) < SILENCE_MAX
-            || self.membership().place(self.options.raft.id) != raft::Place::Learner
+            || self.membership().suffrage(self.options.raft.id) != raft::Suffrage::Learner
         {
             return;
         }

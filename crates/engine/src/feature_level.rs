@@ -1,4 +1,4 @@
-//! The feature level: a cluster uses new commands, settlements and encodings only once all members understand them.
+//! The feature level: a cluster uses new commands, deferred operations and encodings only once all members understand them.
 //!
 //! Every member writes its program's level and its memory into the cluster's record. The leader raises the cluster's level to the least of these,
 //! one record at a time, and never lowers it. A program that knows less than the cluster uses must not go on: it would misread the

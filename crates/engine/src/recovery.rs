@@ -24,7 +24,7 @@ pub fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarna
     incarnation.clone_into(&mut record.incarnation);
     entry.transactions.push(record.replace());
     for result in store.apply(term, &entry) {
-        result.expect("a transaction without preconditions and settlements is applied");
+        result.expect("a transaction without preconditions and deferred operations is applied");
     }
     store.bump(REVISION_JUMP);
 }

@@ -17,7 +17,7 @@ use coracle_api::{Attributes, Object, ObjectKey, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::store_quota::{self, Priority};
 use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
-use coracle_store::{Precondition, Settlement, Transaction, View, Write};
+use coracle_store::{DeferredOp, Precondition, Transaction, View, Write};
 use serde_json::json;
 
 /// The longest key, in bytes.
@@ -223,8 +223,8 @@ impl Bucket {
         reserved: Rows,
     ) -> Result<Prepared, KeyValueError> {
         let growth = self.growth(view, &writes, reserved)?;
-        let settlements = vec![Settlement::NotTerminating(ObjectKey::new(NAMESPACES, "", &self.namespace))];
-        let transaction = Transaction { preconditions, writes, settlements, term: None };
+        let deferred_ops = vec![DeferredOp::NotTerminating(ObjectKey::new(NAMESPACES, "", &self.namespace))];
+        let transaction = Transaction { preconditions, writes, deferred_ops, term: None };
         Ok(Prepared::Write { transaction, answer, growth })
     }
 

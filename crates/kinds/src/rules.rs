@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use coracle_api::json::{restore, set};
 use coracle_api::{Attributes, Cause, Fields, Status};
 use coracle_base::Now;
-use coracle_store::Settlement;
+use coracle_store::DeferredOp;
 use serde_json::Value;
 
 pub use self::check::{Check, FieldRule, check, field, one_of};
@@ -222,15 +222,15 @@ impl Rules {
         self.strategy.warnings(object, old, subresource)
     }
 
-    /// See [`Strategy::settlements`].
-    pub fn settlements(
+    /// See [`Strategy::deferred_ops`].
+    pub fn deferred_ops(
         &self,
         context: &mut StrategyContext<'_>,
         object: &Value,
         old: Option<&Value>,
         write: usize,
-    ) -> Vec<Settlement> {
-        self.strategy.settlements(context, object, old, write)
+    ) -> Vec<DeferredOp> {
+        self.strategy.deferred_ops(context, object, old, write)
     }
 
     /// Whether a new object gets a `metadata.generation`.

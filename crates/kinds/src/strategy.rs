@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use coracle_api::{Attributes, Cause, Request, Status};
 use coracle_base::{Now, Rng};
-use coracle_store::{Settlement, View};
+use coracle_store::{DeferredOp, View};
 use serde_json::Value;
 
 use crate::authorize::Access;
@@ -116,14 +116,14 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// The settlements of the write; `write` is the index of the object's `Put`.
-    fn settlements(
+    /// The deferred operations of the write; `write` is the index of the object's `Put`.
+    fn deferred_ops(
         &self,
         context: &mut StrategyContext<'_>,
         object: &Value,
         old: Option<&Value>,
         write: usize,
-    ) -> Vec<Settlement> {
+    ) -> Vec<DeferredOp> {
         let _ = (context, object, old, write);
         Vec::new()
     }

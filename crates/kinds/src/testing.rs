@@ -2,7 +2,7 @@
 
 use coracle_api::{Attributes, Cause, GroupResource, Method, Object, ObjectKey, Request, Status, UserInfo};
 use coracle_base::{Now, Rng, Timestamp};
-use coracle_store::{Entry, Settlement, Store, StoreOptions, Transaction, View, Write};
+use coracle_store::{DeferredOp, Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
 
 use crate::authorize::Authorizer;
@@ -33,20 +33,20 @@ impl World {
         self.with_settled(resource, object, Vec::new())
     }
 
-    /// Stores an object with its settlements.
+    /// Stores an object with its deferred operations.
     #[track_caller]
     pub(crate) fn with_settled(
         mut self,
         resource: &GroupResource,
         object: Value,
-        settlements: Vec<Settlement>,
+        deferred_ops: Vec<DeferredOp>,
     ) -> Self {
         let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
         let key = ObjectKey::new(resource.clone(), &text("namespace"), &text("name"));
         let object = Object::new(key.clone(), coracle_api::Revision(0), object, Attributes::new());
         let write = Write::Put { key, body: object.body().clone(), attributes: Attributes::new() };
         let mut entry = Entry::at(Timestamp::EPOCH);
-        entry.transactions.push(Transaction { writes: vec![write], settlements, ..Transaction::default() });
+        entry.transactions.push(Transaction { writes: vec![write], deferred_ops, ..Transaction::default() });
         for result in self.store.apply(1, &entry) {
             result.expect("the object is written");
         }
@@ -91,9 +91,9 @@ impl World {
         self.context("", |context| rules.validate_delete(context, object))
     }
 
-    /// The settlements of a write.
-    pub(crate) fn settlements(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<Settlement> {
-        self.context("", |context| rules.settlements(context, object, old, 0))
+    /// The deferred operations of a write.
+    pub(crate) fn deferred_ops(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+        self.context("", |context| rules.deferred_ops(context, object, old, 0))
     }
 }
 

@@ -31,7 +31,7 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 use crate::DataPlane;
 use crate::dialer::{self, ServicePort};
 use crate::scale_to_zero::is_scaled;
-use crate::tunnel::{Place, proxy};
+use crate::tunnel::{StreamPermit, proxy};
 
 /// How many connections wait for their next call.
 const IDLE_MAX: usize = 64;
@@ -170,7 +170,7 @@ impl Client {
         server: &'a Server,
         (user, address): (&'a UserInfo, Option<std::net::IpAddr>),
         (parts, body): (&'a Parts, Bytes),
-        place: Place,
+        permit: StreamPermit,
     ) -> BoxFuture<'a, Result<Response<Body>, Status>> {
         Box::pin(async move {
             let (protocol, upgrade) =
@@ -193,7 +193,7 @@ impl Client {
                     "the backend attempted to redirect this request, which is not permitted",
                 ));
             }
-            proxy::relay(plane, response, upgrade, place)
+            proxy::relay(plane, response, upgrade, permit)
         })
     }
 

@@ -3,7 +3,7 @@
 //! One nftables table redirects traffic for the cluster to sockets of this process, which asks the Dialer; two routes lead the ranges here.
 //! Both are ours alone, are put back when another program removes them, and go with the process. One process a host (a network namespace) has
 //! them; others say so in a condition of their node, and all else works. The process itself needs no privilege: where it has none, a helper
-//! changes the network for it ([`Hands`]).
+//! changes the network for it ([`Privileged`]).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,16 +26,16 @@ use crate::dialer::{Protocol, Service};
 use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Range};
 
-mod fences;
-mod hands;
+mod policy_rules;
+mod privileged;
 mod redirected;
 mod ruleset;
 mod tools;
 mod tracking;
 
-use fences::Unfenced;
-use hands::Order;
-pub use hands::{Hands, Helpers, Starting, help};
+use policy_rules::Unenforced;
+use privileged::Order;
+pub use privileged::{Helpers, Privileged, Starting, help};
 use redirected::Sockets;
 use ruleset::{Plan, ruleset};
 
@@ -55,10 +55,10 @@ const CONDITION: &str = "coracle.dev/HostNetwork";
 struct Refusal(&'static str, String);
 
 /// Holds the host's network until the member stops. Where it cannot be had, a condition of the node says why, and it is tried again.
-pub fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) -> BoxFuture<'static, ()> {
+pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let unfenced = Unfenced::new(&plane);
-        let mut host = HostNetwork { plane, hands, known: BTreeMap::new(), told: None, logged: None, unfenced };
+        let unenforced = Unenforced::new(&plane);
+        let mut host = HostNetwork { plane, privileged, known: BTreeMap::new(), told: None, logged: None, unenforced };
         host.run().await;
     })
 }
@@ -66,15 +66,15 @@ pub fn hold(plane: Arc<DataPlane>, hands: Arc<Hands>) -> BoxFuture<'static, ()> 
 /// Runs on a member that has containers but leaves the host's network alone. Reports unenforced NetworkPolicies in Events until
 /// the member stops.
 pub async fn leave_alone(plane: Arc<DataPlane>) {
-    let mut unfenced = Unfenced::new(&plane);
+    let mut unenforced = Unenforced::new(&plane);
     let mut views = plane.views.clone();
     loop {
         let view = views.borrow_and_update().clone();
-        let seen = fences::changes(&view);
-        unfenced.tell(&view, "it leaves the host's network alone").await;
+        let seen = policy_rules::changes(&view);
+        unenforced.tell(&view, "it leaves the host's network alone").await;
         drop(view);
         tokio::select! {
-            changed = views.wait_for(|view| fences::changes(view) != seen) => if changed.is_err() { return },
+            changed = views.wait_for(|view| policy_rules::changes(view) != seen) => if changed.is_err() { return },
             () = plane.shutdown.cancelled() => return,
         }
     }
@@ -84,14 +84,14 @@ pub async fn leave_alone(plane: Arc<DataPlane>) {
 struct HostNetwork {
     plane: Arc<DataPlane>,
     /// The process or helper that changes the network.
-    hands: Arc<Hands>,
+    privileged: Arc<Privileged>,
     /// Where datagrams for addresses with a port of their own come in.
     known: Known,
     /// The condition that was told last.
     told: Option<(bool, &'static str, String)>,
     /// The message that was logged last. A member without a Node retries the condition for ever.
     logged: Option<String>,
-    unfenced: Unfenced,
+    unenforced: Unenforced,
 }
 
 impl HostNetwork {
@@ -100,7 +100,7 @@ impl HostNetwork {
         loop {
             let Err(Refusal(reason, message)) = self.try_hold().await else { return };
             let view = self.plane.view();
-            self.unfenced.tell(&view, &message).await;
+            self.unenforced.tell(&view, &message).await;
             drop(view);
             self.tell(false, reason, message).await;
             tokio::select! {
@@ -115,7 +115,7 @@ impl HostNetwork {
         // No helper is started in vain, and a process without a working helper does not hold the lock.
         drop(acquire()?);
         let ready = tokio::select! {
-            ready = self.hands.ready() => ready,
+            ready = self.privileged.ready() => ready,
             () = self.plane.shutdown.cancelled() => return Ok(()),
         };
         ready.map_err(|why| Refusal("NoPrivilege", why))?;
@@ -123,7 +123,7 @@ impl HostNetwork {
         let held = self.hold().await;
         if held.is_ok() {
             // Otherwise the helper is of use at the next try, or ends by itself.
-            self.hands.rest().await;
+            self.privileged.rest().await;
         }
         held
     }
@@ -135,10 +135,10 @@ impl HostNetwork {
         let ports = sockets.ports().map_err(failed)?;
         let closed = self.plane.shutdown.child_token();
         let _guard = closed.clone().drop_guard();
-        tokio::spawn(sockets.serve(Arc::clone(&self.plane), Arc::clone(&self.hands), closed.clone()));
+        tokio::spawn(sockets.serve(Arc::clone(&self.plane), Arc::clone(&self.privileged), closed.clone()));
         let kept = self.keep(ports, &closed).await;
-        for order in ranges(&self.plane).into_iter().map(Order::Leave).chain([Order::Remove]) {
-            if let Err(error) = self.hands.carry_out(order).await {
+        for order in ranges(&self.plane).into_iter().map(Order::RemoveRoute).chain([Order::Remove]) {
+            if let Err(error) = self.privileged.carry_out(order).await {
                 tracing::debug!(%error, "something of the host's network is not removed");
             }
         }
@@ -155,8 +155,8 @@ impl HostNetwork {
             let seen = changes(&view);
             self.follow(&view).map_err(failed)?;
             let mut plan = plan(&self.plane, &view, ports, &self.known);
-            if let Some(why) = fences::blind() {
-                self.unfenced.tell(&view, &why).await;
+            if let Some(why) = policy_rules::blind() {
+                self.unenforced.tell(&view, &why).await;
             }
             drop(view);
             let routes = tools::routes().await.map_err(failed)?;
@@ -169,7 +169,7 @@ impl HostNetwork {
             }
             let is_there = match &applied {
                 Some((was, listed)) if *was == plan => {
-                    self.hands.carry_out(Order::List).await.is_ok_and(|now| now == *listed)
+                    self.privileged.carry_out(Order::List).await.is_ok_and(|now| now == *listed)
                 }
                 _ => false,
             };
@@ -177,12 +177,12 @@ impl HostNetwork {
                 if applied.as_ref().is_some_and(|(was, _)| *was == plan) {
                     tracing::warn!("somebody changed the table inet coracle: it is put back");
                 }
-                self.hands.carry_out(Order::Apply(ruleset(&plan))).await.map_err(failed)?;
-                applied = Some((plan.clone(), self.hands.carry_out(Order::List).await.map_err(failed)?));
+                self.privileged.carry_out(Order::Apply(ruleset(&plan))).await.map_err(failed)?;
+                applied = Some((plan.clone(), self.privileged.carry_out(Order::List).await.map_err(failed)?));
             }
             if !tools::are_led(&routes, &plan.cluster) {
                 for range in &plan.cluster {
-                    self.hands.carry_out(Order::Lead(*range)).await.map_err(failed)?;
+                    self.privileged.carry_out(Order::AddRoute(*range)).await.map_err(failed)?;
                 }
             }
             self.tell(true, "Held", "the host and its containers reach Services and pods".into()).await;
@@ -262,7 +262,7 @@ fn ranges(plane: &DataPlane) -> Vec<Range> {
 
 /// The revisions that the rules depend on.
 fn changes(view: &View) -> ([Revision; 2], [Revision; 3]) {
-    ([view.last_change(&NODES), view.last_change(&SERVICES)], fences::changes(view))
+    ([view.last_change(&NODES), view.last_change(&SERVICES)], policy_rules::changes(view))
 }
 
 /// The fields that place a node's containers. Whole nodes of a large cluster would flush the cache of typed values.
@@ -276,9 +276,9 @@ type Known = BTreeMap<(Ipv4Addr, u16), (u16, DropGuard)>;
 fn plan(plane: &DataPlane, view: &View, (tcp, udp): (u16, u16), known: &Known) -> Plan {
     let bridges = bridges(view, &plane.node);
     let datagrams = known.iter().map(|(at, (port, _))| (*at, *port)).collect();
-    let fences = fences::of(view, &bridges);
+    let rules = policy_rules::of(view, &bridges);
     let (cluster, external) = (ranges(plane), external(plane, view));
-    Plan { cluster, external, bridges, neighbours: Vec::new(), fences, tcp, udp, datagrams }
+    Plan { cluster, external, bridges, neighbours: Vec::new(), rules, tcp, udp, datagrams }
 }
 
 /// The addresses and UDP ports of services, and port 53 of the host among its containers; the first [`KNOWN_MAX`] of them.

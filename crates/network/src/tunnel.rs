@@ -15,4 +15,4 @@ mod upgrade;
 pub use upgrade::{agree, tell};
 
 /// The client's slot in the driver's stream limit. It is dropped when the client's stream ends, so that another stream may take its place.
-pub type Place = Option<Arc<dyn Any + Send + Sync>>;
+pub type StreamPermit = Option<Arc<dyn Any + Send + Sync>>;

@@ -12,7 +12,7 @@ mod status;
 mod wal;
 
 pub use member::{Config, Input, Member, MemberId, Output, ProposalId};
-pub use membership::{ChangeRefused, Membership, MembershipChange, Place};
+pub use membership::{ChangeRefused, Membership, MembershipChange, Suffrage};
 pub use message::Message;
 pub use read::ReadId;
 pub use status::{PeerStatus, Role, Status};

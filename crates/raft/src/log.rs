@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-use crate::{MemberId, Place, SnapshotMark, SnapshotPointer};
+use crate::{MemberId, SnapshotMark, SnapshotPointer, Suffrage};
 
 /// Entries behind `base`, and the state that goes with them.
 #[derive(Debug, Default)]
@@ -149,7 +149,7 @@ impl Storage for Log {
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         let SnapshotPointer { mark, membership } = &self.snapshot;
         // A member does not take a snapshot of a group that it is not in.
-        let knows = membership.place(MemberId(to)) != Place::Outside;
+        let knows = membership.suffrage(MemberId(to)) != Suffrage::Outside;
         if mark.index == 0 || mark.index < request_index || !knows {
             self.wanted.set(true);
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));

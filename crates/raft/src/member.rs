@@ -301,12 +301,12 @@ impl Member {
             return Err(ChangeRefused::UnderWay);
         }
         let step = Step::begin(membership, change).ok_or(ChangeRefused::Nothing)?;
-        let stays = |voter: &&MemberId| change.0.get(voter).is_none_or(|place| *place == crate::Place::Voter);
-        let comes = change.0.values().any(|place| *place == crate::Place::Voter);
+        let stays = |voter: &&MemberId| change.0.get(voter).is_none_or(|suffrage| *suffrage == crate::Suffrage::Voter);
+        let comes = change.0.values().any(|suffrage| *suffrage == crate::Suffrage::Voter);
         if !comes && membership.voters.iter().find(stays).is_none() {
             return Err(ChangeRefused::NoVoter);
         }
-        if change.0.get(&self.config.id).is_some_and(|place| *place != crate::Place::Voter) {
+        if change.0.get(&self.config.id).is_some_and(|suffrage| *suffrage != crate::Suffrage::Voter) {
             return Err(ChangeRefused::Leader);
         }
         Ok(step)

@@ -14,10 +14,10 @@ use crate::{MemberId, SnapshotMark, SnapshotPointer};
 /// The version of an encoded [`Step`].
 const FORMAT: u8 = 1;
 
-/// A member's place in the group.
+/// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Place {
+pub enum Suffrage {
     /// It counts towards majorities and may lead.
     Voter,
     /// It follows, and counts for nothing.
@@ -47,14 +47,14 @@ impl Membership {
         Self { voters, ..Self::default() }
     }
 
-    /// A member's place. An outgoing member keeps its old place until the change ends.
-    pub fn place(&self, member: MemberId) -> Place {
+    /// A member's suffrage. An outgoing member keeps its old one until the change ends.
+    pub fn suffrage(&self, member: MemberId) -> Suffrage {
         if self.voters.contains(&member) || self.outgoing.contains(&member) {
-            Place::Voter
+            Suffrage::Voter
         } else if self.learners.contains(&member) {
-            Place::Learner
+            Suffrage::Learner
         } else {
-            Place::Outside
+            Suffrage::Outside
         }
     }
 
@@ -126,14 +126,14 @@ impl Membership {
     }
 }
 
-/// New places for some members, applied together. Other members keep theirs.
+/// The new suffrage of some members, applied together. Other members keep theirs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MembershipChange(pub BTreeMap<MemberId, Place>);
+pub struct MembershipChange(pub BTreeMap<MemberId, Suffrage>);
 
 impl MembershipChange {
     /// One member's change.
-    pub fn one(member: MemberId, place: Place) -> Self {
-        Self(BTreeMap::from([(member, place)]))
+    pub fn one(member: MemberId, suffrage: Suffrage) -> Self {
+        Self(BTreeMap::from([(member, suffrage)]))
     }
 }
 
@@ -153,7 +153,7 @@ pub enum ChangeRefused {
     /// No voter would remain.
     #[error("no voter would be left")]
     NoVoter,
-    /// Every member already has its requested place.
+    /// Every member already has its requested suffrage.
     #[error("the members are already what they are to be")]
     Nothing,
 }
@@ -163,15 +163,15 @@ pub enum ChangeRefused {
 pub(crate) struct Step {
     /// Uses a joint configuration. Without one, only non-voting members may change.
     joint: bool,
-    changes: Vec<(MemberId, Place)>,
+    changes: Vec<(MemberId, Suffrage)>,
 }
 
 impl Step {
     /// The step that begins a change, if it changes anything.
     pub(crate) fn begin(from: &Membership, change: &MembershipChange) -> Option<Self> {
-        let differ = |(member, place): &(&MemberId, &Place)| from.place(**member) != **place;
-        let changes: Vec<_> = change.0.iter().filter(differ).map(|(member, place)| (*member, *place)).collect();
-        let votes = changes.iter().any(|(id, to)| *to == Place::Voter || from.place(*id) == Place::Voter);
+        let differ = |(member, suffrage): &(&MemberId, &Suffrage)| from.suffrage(**member) != **suffrage;
+        let changes: Vec<_> = change.0.iter().filter(differ).map(|(member, suffrage)| (*member, *suffrage)).collect();
+        let votes = changes.iter().any(|(id, to)| *to == Suffrage::Voter || from.suffrage(*id) == Suffrage::Voter);
         (!changes.is_empty()).then_some(Self { joint: votes || changes.len() > 1, changes })
     }
 
@@ -182,7 +182,7 @@ impl Step {
 
     /// The first voters of a new group come one by one: there is no earlier group to be joint with.
     pub(crate) fn found(voter: MemberId) -> Self {
-        Self { joint: false, changes: vec![(voter, Place::Voter)] }
+        Self { joint: false, changes: vec![(voter, Suffrage::Voter)] }
     }
 
     pub(crate) fn is_leave(&self) -> bool {
@@ -201,12 +201,12 @@ impl Step {
         let mut change = ConfChangeV2::default();
         // The raft crate's own way out of a joint configuration forgets it when the leader changes at the wrong moment.
         change.set_transition(if self.joint { ConfChangeTransition::Explicit } else { ConfChangeTransition::Auto });
-        let singles = self.changes.iter().map(|(member, place)| {
+        let singles = self.changes.iter().map(|(member, suffrage)| {
             let mut single = ConfChangeSingle { node_id: member.0, ..ConfChangeSingle::default() };
-            single.set_change_type(match place {
-                Place::Voter => ConfChangeType::AddNode,
-                Place::Learner => ConfChangeType::AddLearnerNode,
-                Place::Outside => ConfChangeType::RemoveNode,
+            single.set_change_type(match suffrage {
+                Suffrage::Voter => ConfChangeType::AddNode,
+                Suffrage::Learner => ConfChangeType::AddLearnerNode,
+                Suffrage::Outside => ConfChangeType::RemoveNode,
             });
             single
         });
@@ -225,7 +225,8 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_again_and_damage_is_an_error() {
-        let change = MembershipChange(BTreeMap::from([(MemberId(1), Place::Voter), (MemberId(2), Place::Outside)]));
+        let change =
+            MembershipChange(BTreeMap::from([(MemberId(1), Suffrage::Voter), (MemberId(2), Suffrage::Outside)]));
         let step = Step::begin(&Membership::of_voters(&ids(&[2])), &change).unwrap();
         let encoded = step.encode();
         assert_eq!(*encoded, [FORMAT, 1, 2, 1, 0, 2, 2], "other bytes need a new format version");
@@ -244,7 +245,7 @@ mod tests {
             kind: crate::EntryKind::Membership,
             data: step.encode(),
         };
-        let leaves = Step { joint: false, changes: vec![(MemberId(1), Place::Outside)] };
+        let leaves = Step { joint: false, changes: vec![(MemberId(1), Suffrage::Outside)] };
         let log = |entries: Vec<crate::LogEntry>| crate::Restored {
             hard_state: crate::HardState { term: 1, vote: 0, commit: 1 },
             entries,
@@ -259,11 +260,11 @@ mod tests {
     #[test]
     fn a_change_that_touches_no_vote_needs_no_second_majority() {
         let from = Membership { learners: ids(&[2]), ..Membership::of_voters(&ids(&[1])) };
-        let step = |member, place| Step::begin(&from, &MembershipChange::one(MemberId(member), place));
-        assert!(!step(3, Place::Learner).unwrap().joint);
-        assert!(!step(2, Place::Outside).unwrap().joint);
-        assert!(step(2, Place::Voter).unwrap().joint);
-        assert!(step(1, Place::Learner).unwrap().joint);
-        assert_eq!(step(2, Place::Learner), None);
+        let step = |member, suffrage| Step::begin(&from, &MembershipChange::one(MemberId(member), suffrage));
+        assert!(!step(3, Suffrage::Learner).unwrap().joint);
+        assert!(!step(2, Suffrage::Outside).unwrap().joint);
+        assert!(step(2, Suffrage::Voter).unwrap().joint);
+        assert!(step(1, Suffrage::Learner).unwrap().joint);
+        assert_eq!(step(2, Suffrage::Learner), None);
     }
 }

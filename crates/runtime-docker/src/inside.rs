@@ -20,7 +20,7 @@ use crate::engine::sentence;
 use crate::pod::PodWorker;
 use crate::runtime::DockerRuntime;
 use crate::shared::Shared;
-use crate::volume::{HostPath, Place};
+use crate::volume::{Backing, HostPath};
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1_024;
@@ -170,13 +170,13 @@ impl DockerRuntime {
             let places = crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox).await?;
             let place = places.get(volume).ok_or_else(|| format!("volume {volume:?} is not there"))?;
             let (path, read_only) = match place {
-                Place::Host(host) => {
+                Backing::Host(host) => {
                     let HostPath { path, expects, protected } = host.clone();
                     return Ok(PodVolume { path, read_only: false, expects, protected });
                 }
-                Place::Folder(path) | Place::Shared { folder: path, .. } => (path.clone(), false),
-                Place::Given(path) => (path.clone(), true),
-                Place::Memory(memory) => {
+                Backing::Folder(path) | Backing::Shared { folder: path, .. } => (path.clone(), false),
+                Backing::Given(path) => (path.clone(), true),
+                Backing::Memory(memory) => {
                     let why = || {
                         format!(
                             "volume {volume:?} is in memory, and Docker Engine keeps it where the node does not see it"

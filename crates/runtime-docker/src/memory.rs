@@ -15,7 +15,7 @@ use coracle_runtime::{ContainerSpec, Sandbox};
 
 use crate::engine::{is_missing, sentence};
 use crate::shared::Shared;
-use crate::volume::{HostPath, Memory, Place};
+use crate::volume::{Backing, HostPath, Memory};
 use crate::{create, images, labels, watch};
 
 /// The Engine's API that mounts a part of a volume (Engine 26).
@@ -28,7 +28,7 @@ pub(crate) async fn make(
     sandbox: &Sandbox,
     volume: &str,
     size_limit: Option<u64>,
-) -> Result<Place, String> {
+) -> Result<Backing, String> {
     let name = labels::volume_name(&sandbox.pod, volume);
     let group = sandbox.fs_group;
     let mut options = vec![if group.is_some() { "mode=2777".to_owned() } else { "mode=777".to_owned() }];
@@ -43,7 +43,7 @@ pub(crate) async fn make(
         ..VolumeCreateRequest::default()
     };
     docker.create_volume(request).await.map_err(|error| sentence(&error))?;
-    Ok(Place::Memory(Memory { name, folder: None, has_parts: false }))
+    Ok(Backing::Memory(Memory { name, folder: None, has_parts: false }))
 }
 
 /// The volumes of a pod as containers can have them: those in memory are mounted, and it is known where.
@@ -51,16 +51,16 @@ pub(crate) async fn keep(
     shared: &Shared,
     docker: &Docker,
     sandbox: &Sandbox,
-) -> Result<BTreeMap<String, Place>, String> {
+) -> Result<BTreeMap<String, Backing>, String> {
     let mut kept = shared.volumes(&sandbox.pod);
-    let names: Vec<String> = kept.values().filter_map(Place::memory).map(|memory| memory.name.clone()).collect();
+    let names: Vec<String> = kept.values().filter_map(Backing::memory).map(|memory| memory.name.clone()).collect();
     if names.is_empty() {
         return Ok(kept);
     }
     ensure_keeper(shared, docker, sandbox, &names).await?;
     let has_parts = mounts_parts(docker);
     for place in kept.values_mut() {
-        if let Place::Memory(memory) = place {
+        if let Backing::Memory(memory) = place {
             let found = docker.inspect_volume(&memory.name).await.map_err(|error| sentence(&error))?;
             let folder = PathBuf::from(found.mountpoint);
             let looked = tokio::task::spawn_blocking(move || is_mounted(&folder).then_some(folder)).await;
@@ -81,10 +81,10 @@ pub(crate) async fn share(
     docker: &Docker,
     sandbox: &Sandbox,
     spec: &ContainerSpec,
-    volumes: &mut BTreeMap<String, Place>,
+    volumes: &mut BTreeMap<String, Backing>,
 ) -> Result<(), String> {
     for mount in spec.mounts.iter().filter(|mount| mount.sub_path.is_some() && mounts_parts(docker)) {
-        let Some(Place::Folder(folder) | Place::Host(HostPath { path: folder, .. })) = volumes.get(&mount.volume)
+        let Some(Backing::Folder(folder) | Backing::Host(HostPath { path: folder, .. })) = volumes.get(&mount.volume)
         else {
             continue;
         };
@@ -100,7 +100,7 @@ pub(crate) async fn share(
             ..VolumeCreateRequest::default()
         };
         docker.create_volume(request).await.map_err(|error| sentence(&error))?;
-        volumes.insert(mount.volume.clone(), Place::Shared { folder, name });
+        volumes.insert(mount.volume.clone(), Backing::Shared { folder, name });
     }
     Ok(())
 }

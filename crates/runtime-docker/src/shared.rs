@@ -14,7 +14,7 @@ use crate::engine::Engine;
 use crate::images::Fetched;
 use crate::inside::PodNetwork;
 use crate::options::DockerOptions;
-use crate::volume::{Place, PodDir, one_component};
+use crate::volume::{Backing, PodDir, one_component};
 
 /// How a container stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub(crate) struct Shared {
     /// The pods that have a sandbox.
     sandboxes: Mutex<BTreeMap<Uid, KnownSandbox>>,
     /// The volumes of pods, by name.
-    volumes: Mutex<BTreeMap<Uid, BTreeMap<String, Place>>>,
+    volumes: Mutex<BTreeMap<Uid, BTreeMap<String, Backing>>>,
     /// The pods of which the Engine may have something; `None`: any. Other pods need no lookup.
     touched: Mutex<Option<BTreeSet<Uid>>>,
     /// Commands of probes that run on after their time, by Docker's id of each.
@@ -235,17 +235,17 @@ impl Shared {
         }
     }
 
-    fn all_volumes(&self) -> MutexGuard<'_, BTreeMap<Uid, BTreeMap<String, Place>>> {
+    fn all_volumes(&self) -> MutexGuard<'_, BTreeMap<Uid, BTreeMap<String, Backing>>> {
         self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The volumes of a pod, by name.
-    pub(crate) fn volumes(&self, pod: &Uid) -> BTreeMap<String, Place> {
+    pub(crate) fn volumes(&self, pod: &Uid) -> BTreeMap<String, Backing> {
         self.all_volumes().get(pod).cloned().unwrap_or_default()
     }
 
     /// A volume of a pod was made, or replaced.
-    pub(crate) fn set_volume(&self, pod: &Uid, name: &str, place: Place) {
+    pub(crate) fn set_volume(&self, pod: &Uid, name: &str, place: Backing) {
         self.all_volumes().entry(pod.clone()).or_default().insert(name.to_owned(), place);
     }
 

@@ -47,7 +47,7 @@ pub(crate) struct HostPath {
 
 /// Where a volume of a pod is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Backing {
     /// A folder that containers write to.
     Folder(PathBuf),
     /// A folder of given files: mounts are read-only.
@@ -60,7 +60,7 @@ pub(crate) enum Place {
     Shared { folder: PathBuf, name: String },
 }
 
-impl Place {
+impl Backing {
     /// The volume of Docker's that it is.
     pub(crate) fn memory(&self) -> Option<&Memory> {
         if let Self::Memory(memory) = self { Some(memory) } else { None }
@@ -118,7 +118,12 @@ impl PodDir {
     }
 
     /// Makes a volume, or replaces its contents; `None`: it is one that Docker keeps in memory.
-    pub(crate) fn write_volume(&self, name: &str, source: &VolumeSource, group: Option<u32>) -> Result<Place, String> {
+    pub(crate) fn write_volume(
+        &self,
+        name: &str,
+        source: &VolumeSource,
+        group: Option<u32>,
+    ) -> Result<Backing, String> {
         let folder = self.0.join("volumes").join(one_component(name)?);
         match source {
             VolumeSource::EmptyDir { .. } => {
@@ -126,17 +131,21 @@ impl PodDir {
                     fs::create_dir_all(&folder).map_err(at("make", &folder))?;
                     own(&folder, group, 0o777)?;
                 }
-                Ok(Place::Folder(folder))
+                Ok(Backing::Folder(folder))
             }
             VolumeSource::Image { .. } => Err("an image volume takes Docker Engine".into()),
             VolumeSource::Files(files) => {
                 replace_files(&folder, files, group)?;
-                Ok(Place::Given(folder))
+                Ok(Backing::Given(folder))
             }
             VolumeSource::HostPath { path, expects, protected } => {
                 protected::check(Path::new(path), protected)?;
                 host_path(Path::new(path), expects)?;
-                Ok(Place::Host(HostPath { path: path.into(), expects: expects.clone(), protected: protected.clone() }))
+                Ok(Backing::Host(HostPath {
+                    path: path.into(),
+                    expects: expects.clone(),
+                    protected: protected.clone(),
+                }))
             }
         }
     }
@@ -145,7 +154,7 @@ impl PodDir {
     pub(crate) fn prepare(
         &self,
         spec: &ContainerSpec,
-        place_of: impl Fn(&str) -> Option<Place>,
+        place_of: impl Fn(&str) -> Option<Backing>,
         pins: Option<&Pins>,
     ) -> Result<Vec<Mounted>, String> {
         let message = self.termination_message_path(spec)?;
@@ -207,16 +216,16 @@ impl PodDir {
 }
 
 /// A mount, with its `subPath` followed.
-fn resolve(mount: &Mount, place: Place, pins: Option<&Pins>) -> Result<Mounted, String> {
+fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted, String> {
     let (host, given) = match (place, &mount.sub_path) {
-        (Place::Memory(memory), _) => return resolve_memory(mount, memory, pins),
-        (Place::Given(path), None) => (path, true),
-        (Place::Given(path), Some(sub_path)) => (given_file(&path, sub_path)?, true),
-        (Place::Folder(path) | Place::Host(HostPath { path, .. }) | Place::Shared { folder: path, .. }, None) => {
+        (Backing::Memory(memory), _) => return resolve_memory(mount, memory, pins),
+        (Backing::Given(path), None) => (path, true),
+        (Backing::Given(path), Some(sub_path)) => (given_file(&path, sub_path)?, true),
+        (Backing::Folder(path) | Backing::Host(HostPath { path, .. }) | Backing::Shared { folder: path, .. }, None) => {
             (path, false)
         }
-        (Place::Shared { folder, name }, Some(sub_path)) => return part_of(mount, name, Some(&folder), sub_path),
-        (Place::Folder(path) | Place::Host(HostPath { path, .. }), Some(sub_path)) => match pins {
+        (Backing::Shared { folder, name }, Some(sub_path)) => return part_of(mount, name, Some(&folder), sub_path),
+        (Backing::Folder(path) | Backing::Host(HostPath { path, .. }), Some(sub_path)) => match pins {
             Some(pins) => (pinned(pins, &path, sub_path)?, false),
             None => return Err(without_parts(mount)),
         },

@@ -150,16 +150,16 @@ impl Compiler {
         Arc::clone(entry)
     }
 
-    /// Waits for a place in a queue, then does the work on a thread that may block.
+    /// Waits for a permit of a queue, then does the work on a thread that may block.
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         queue: &Queue,
         cost: u64,
         work: impl FnOnce(&Self) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
-        let (place, compiler) = (queue.enter(cost).await, Arc::clone(self));
+        let (permit, compiler) = (queue.enter(cost).await, Arc::clone(self));
         let done = tokio::task::spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             work(&compiler)
         });
         done.await.map_err(|error| format!("compiling failed: {error}"))?

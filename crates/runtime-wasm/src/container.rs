@@ -11,7 +11,7 @@ use wasmtime::component::Accessor;
 use crate::account::Account;
 use crate::exit;
 use crate::flow::{Flow, FromGuest, GuestIn};
-use crate::guest::{Environment, Guest, Stdio, settle_last_fuel};
+use crate::guest::{Environment, Guest, Stdio, charge_last_fuel};
 use crate::platform::Platform;
 use crate::program::{Code, Command, Entry, Program};
 use crate::service;
@@ -270,7 +270,7 @@ async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: Owned
 pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Result<()> {
     let started = Instant::now();
     let result = call(entry, &mut store).await;
-    settle_last_fuel(&store);
+    charge_last_fuel(&store);
     tracing::debug!(elapsed = ?started.elapsed(), "guest ended");
     result
 }

@@ -179,7 +179,7 @@ impl Environment {
         }
         store.set_epoch_deadline(1);
         store.epoch_deadline_callback(move |context| {
-            settle_fuel(context)?;
+            charge_fuel(context)?;
             Ok(if slices::is_over() { UpdateDeadline::Yield(1) } else { UpdateDeadline::Continue(1) })
         });
         Ok(store)
@@ -188,7 +188,7 @@ impl Environment {
 
 /// Charges the instructions since the last look. Running code keeps its count in a register; this reading is only as
 /// exact as the account's interval.
-pub(crate) fn settle_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
+pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
     if !context.data().account.has_tank() {
         return Ok(());
     }
@@ -201,7 +201,7 @@ pub(crate) fn settle_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::
 }
 
 /// Charges the instructions of an instance's end.
-pub(crate) fn settle_last_fuel(store: &Store<Guest>) {
+pub(crate) fn charge_last_fuel(store: &Store<Guest>) {
     let guest = store.data();
     if guest.account.has_tank() {
         let left = store.get_fuel().unwrap_or_default();

@@ -52,7 +52,7 @@ pub(crate) enum Protocol {
     Udp,
 }
 
-type Place = (Uid, Protocol, u16, Side);
+type Binding = (Uid, Protocol, u16, Side);
 
 /// The holder of a port.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub(crate) struct Network(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    places: BTreeMap<Place, Holder>,
+    bindings: BTreeMap<Binding, Holder>,
     pods: BTreeMap<Uid, Arc<PodNetwork>>,
 }
 
@@ -240,15 +240,15 @@ impl Network {
             |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::eq(Arc::as_ptr(other), service));
         let of_pod =
             (pod.clone(), Protocol::Tcp, 0, Side::Own)..=(pod.clone(), Protocol::Tcp, u16::MAX, Side::Loopback);
-        let gone: Vec<_> = self.lock().places.extract_if(of_pod, |_, holder| is_its(holder)).collect();
+        let gone: Vec<_> = self.lock().bindings.extract_if(of_pod, |_, holder| is_its(holder)).collect();
         // Not under the lock.
         drop(gone);
     }
 
     /// Closes all ports and ends all services, which would otherwise keep the runtime alive.
     pub(crate) fn close(&self) {
-        let places = std::mem::take(&mut self.lock().places);
-        for holder in places.into_values() {
+        let bindings = std::mem::take(&mut self.lock().bindings);
+        for holder in bindings.into_values() {
             if let Holder::Service(service) = holder {
                 service.close();
             }
@@ -261,7 +261,7 @@ impl Network {
         let mut inner = self.lock();
         for port in ports {
             for side in sides {
-                gone.extend(inner.places.remove(&(pod.clone(), protocol, *port, *side)));
+                gone.extend(inner.bindings.remove(&(pod.clone(), protocol, *port, *side)));
             }
         }
         drop(inner);
@@ -328,7 +328,7 @@ impl Network {
         let network = inner.pods.get(pod);
         let refused = |why: &str| OpenError(format!("dial tcp {}: connect: {why}", at(network, pod, port)));
         // Under the lock, so that a closing listener knows all its connections.
-        match (inner.places.get(&(pod.clone(), Protocol::Tcp, port, side)), network) {
+        match (inner.bindings.get(&(pod.clone(), Protocol::Tcp, port, side)), network) {
             (Some(Holder::Service(service)), _) => {
                 let connected = service.connect().ok_or_else(|| refused("too many connections"))?;
                 Ok(Box::pin(ready(Ok(connected))))
@@ -351,7 +351,7 @@ impl Network {
         client: ByteStream,
     ) -> Result<Serving, ByteStream> {
         // Under the lock, as above.
-        match self.lock().places.get(&(pod.clone(), Protocol::Tcp, port, side)) {
+        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, side)) {
             Some(Holder::Service(service)) => service.take(client),
             _ => Err(client),
         }
@@ -375,7 +375,7 @@ impl Network {
 
     /// The socket for datagrams at a port.
     pub(crate) fn mailbox(&self, pod: &Uid, port: u16, side: Side) -> Option<Arc<Mailbox>> {
-        match self.lock().places.get(&(pod.clone(), Protocol::Udp, port, side)) {
+        match self.lock().bindings.get(&(pod.clone(), Protocol::Udp, port, side)) {
             Some(Holder::Datagrams(mailbox)) => Some(Arc::clone(mailbox)),
             _ => None,
         }
@@ -388,12 +388,12 @@ impl Network {
 
 impl Inner {
     fn is_taken(&self, pod: &Uid, protocol: Protocol, port: u16, sides: &[Side]) -> bool {
-        sides.iter().any(|side| self.places.contains_key(&(pod.clone(), protocol, port, *side)))
+        sides.iter().any(|side| self.bindings.contains_key(&(pod.clone(), protocol, port, *side)))
     }
 
     fn insert(&mut self, pod: &Uid, protocol: Protocol, port: u16, sides: &[Side], holder: &Holder) {
         for side in sides {
-            self.places.insert((pod.clone(), protocol, port, *side), holder.clone());
+            self.bindings.insert((pod.clone(), protocol, port, *side), holder.clone());
         }
     }
 }

@@ -38,7 +38,7 @@ use wasmtime_wasi_http::p3::bindings::{Service, ServicePre};
 use wasmtime_wasi_http::{WasiBody, WasiHttpView as _};
 
 use crate::exchange::Asked;
-use crate::guest::{Guest, settle_fuel, settle_last_fuel};
+use crate::guest::{Guest, charge_fuel, charge_last_fuel};
 use crate::slices;
 use crate::wakes::Notes;
 
@@ -75,7 +75,7 @@ impl fmt::Debug for Waiting {
 /// The pool's handle to an instance.
 #[derive(Debug, Default)]
 pub(crate) struct Worker {
-    seats: Mutex<Seats>,
+    load: Mutex<Load>,
     /// The guest was seen to wait since it took its last request.
     waits: AtomicBool,
     /// The instance trapped or was ended from outside.
@@ -85,7 +85,7 @@ pub(crate) struct Worker {
 }
 
 #[derive(Debug, Default)]
-struct Seats {
+struct Load {
     /// The open requests.
     taken: usize,
     /// Requests in its life.
@@ -101,7 +101,7 @@ struct Seats {
 pub(crate) struct Job {
     request: Request<Asked>,
     answer: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
-    place: Arc<Place>,
+    location: Arc<Location>,
 }
 
 /// An instance's next action.
@@ -117,7 +117,7 @@ enum Next {
 
 /// Where a request is.
 #[derive(Debug, Default)]
-struct Place(Mutex<At>);
+struct Location(Mutex<At>);
 
 #[derive(Debug, Default)]
 enum At {
@@ -128,7 +128,7 @@ enum At {
     Nowhere,
 }
 
-impl Place {
+impl Location {
     fn lock(&self) -> MutexGuard<'_, At> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -136,16 +136,16 @@ impl Place {
 
 /// The client's end of a request.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    place: Arc<Place>,
+pub(crate) struct Ticket {
+    location: Arc<Location>,
     answer: oneshot::Receiver<Result<Response<WasiBody>, ErrorCode>>,
     /// It was answered to the end.
     finished: bool,
 }
 
-impl Drop for Seat {
+impl Drop for Ticket {
     fn drop(&mut self) {
-        let at = std::mem::replace(&mut *self.place.lock(), At::Nowhere);
+        let at = std::mem::replace(&mut *self.location.lock(), At::Nowhere);
         if let At::Instance(worker) = at {
             worker.leave(self.finished);
         }
@@ -153,34 +153,34 @@ impl Drop for Seat {
 }
 
 impl Worker {
-    fn seats(&self) -> MutexGuard<'_, Seats> {
-        self.seats.lock().unwrap_or_else(PoisonError::into_inner)
+    fn load(&self) -> MutexGuard<'_, Load> {
+        self.load.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The client of a request is gone.
     fn leave(&self, finished: bool) {
-        let mut seats = self.seats();
-        let was_full = seats.taken == AT_ONCE_MAX;
-        seats.taken -= 1;
-        seats.left |= !finished;
-        seats.closed |= seats.left;
-        if seats.left && seats.taken == 0 {
+        let mut load = self.load();
+        let was_full = load.taken == AT_ONCE_MAX;
+        load.taken -= 1;
+        load.left |= !finished;
+        load.closed |= load.left;
+        if load.left && load.taken == 0 {
             self.abandoned.notify_one();
         }
-        if was_full || seats.closed {
-            seats.wake();
+        if was_full || load.closed {
+            load.wake();
         }
     }
 
     /// Takes no more requests; false while some are open.
     fn close_if_idle(&self) -> bool {
-        let mut seats = self.seats();
-        seats.closed |= seats.taken == 0;
-        seats.taken == 0
+        let mut load = self.load();
+        load.closed |= load.taken == 0;
+        load.taken == 0
     }
 
     fn is_closed(&self) -> bool {
-        self.seats().closed
+        self.load().closed
     }
 
     /// Completes when no client waits for the instance's work.
@@ -189,7 +189,7 @@ impl Worker {
     }
 }
 
-impl Seats {
+impl Load {
     fn have_room(&self) -> bool {
         !self.closed && self.taken < AT_ONCE_MAX
     }
@@ -214,7 +214,7 @@ impl Waiting {
             return false;
         }
         self.free.last().is_none_or(|worker| {
-            worker.seats().wake();
+            worker.load().wake();
             false
         })
     }
@@ -232,19 +232,19 @@ impl Pool {
     }
 
     /// Leaves a request to the next instance that is free; true where there should be another instance.
-    pub(crate) fn ask(&self, request: Request<Asked>) -> (Seat, bool) {
+    pub(crate) fn ask(&self, request: Request<Asked>) -> (Ticket, bool) {
         let (answer, answered) = oneshot::channel();
-        let place = Arc::<Place>::default();
-        let seat = Seat { place: Arc::clone(&place), answer: answered, finished: false };
+        let location = Arc::<Location>::default();
+        let ticket = Ticket { location: Arc::clone(&location), answer: answered, finished: false };
         let mut waiting = self.lock();
-        waiting.requests.push_back(Job { request, answer, place });
-        (seat, waiting.call())
+        waiting.requests.push_back(Job { request, answer, location });
+        (ticket, waiting.call())
     }
 
     /// Whether there is more than one request that an instance is at or could take.
     fn is_crowded(&self, worker: &Worker) -> bool {
         let waiting = self.lock();
-        waiting.requests.len() + worker.seats().taken > 1
+        waiting.requests.len() + worker.load().taken > 1
     }
 
     /// Whether there are requests and no instance that is free.
@@ -256,23 +256,23 @@ impl Pool {
     fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
         let mut waiting = self.lock();
         waiting.forget(worker);
-        let mut seats = worker.seats();
-        if !may_take || !seats.have_room() {
-            drop(seats);
+        let mut load = worker.load();
+        if !may_take || !load.have_room() {
+            drop(load);
             return if waiting.call() { Next::CallAnother } else { Next::GoOn };
         }
         while let Some(job) = waiting.requests.pop_front() {
-            let mut at = job.place.lock();
+            let mut at = job.location.lock();
             if matches!(*at, At::Nowhere) {
                 continue;
             }
             *at = At::Instance(Arc::clone(worker));
             drop(at);
-            seats.take();
+            load.take();
             worker.waits.store(false, Ordering::Release);
             return Next::Take(job);
         }
-        drop(seats);
+        drop(load);
         worker.waits.store(true, Ordering::Release);
         waiting.free.push(Arc::clone(worker));
         Next::GoOn
@@ -292,14 +292,14 @@ impl Pool {
     }
 }
 
-impl Seat {
+impl Ticket {
     /// The instance's response; `None`: it ended without an answer.
     pub(crate) async fn answer(mut self, is_head: bool) -> Option<Result<Response<WasiBody>, ErrorCode>> {
         match (&mut self.answer).await {
             Ok(Ok(response)) => {
                 // The server reads no body of such a response.
                 self.finished = is_head || response.body().is_end_stream();
-                Some(Ok(response.map(|body| Taken { body, seat: self }.boxed_unsync())))
+                Some(Ok(response.map(|body| Taken { body, ticket: self }.boxed_unsync())))
             }
             Ok(Err(code)) => {
                 self.finished = true;
@@ -310,10 +310,10 @@ impl Seat {
     }
 }
 
-/// The body of an answer, and the seat until it was taken.
+/// The body of an answer, and the ticket until it was taken.
 struct Taken {
     body: WasiBody,
-    seat: Seat,
+    ticket: Ticket,
 }
 
 impl Body for Taken {
@@ -327,11 +327,11 @@ impl Body for Taken {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         // wasmtime ends the body of a dropped instance as if it were complete.
         if frame.is_none()
-            && matches!(&*self.seat.place.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
+            && matches!(&*self.ticket.location.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
         {
             return Poll::Ready(Some(Err(wasmtime_wasi_http::Error::HttpResponseIncomplete)));
         }
-        self.seat.finished |= frame.is_none() || self.body.is_end_stream();
+        self.ticket.finished |= frame.is_none() || self.body.is_end_stream();
         Poll::Ready(frame)
     }
 
@@ -453,7 +453,7 @@ pub(crate) struct AtWork<B: Busy> {
 
 impl<B: Busy> Drop for AtWork<B> {
     fn drop(&mut self) {
-        self.worker.seats().closed = true;
+        self.worker.load().closed = true;
         if self.service.pool().lose(&self.worker) {
             self.service.more();
         }
@@ -477,7 +477,7 @@ pub(crate) async fn work(
     };
     let mut failing = Failing(Some(&worker));
     let worked = store.run_concurrent(async |accessor| answer_all(accessor, &service, &worker, &busy).await).await;
-    settle_last_fuel(&store);
+    charge_last_fuel(&store);
     worked.flatten().inspect(|()| failing.disarm())
 }
 
@@ -510,12 +510,12 @@ async fn answer_all(
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
     poll_fn(|cx| {
-        worker.seats().waker = Some(cx.waker().clone());
+        worker.load().waker = Some(cx.waker().clone());
         loop {
             if let Poll::Ready(Some(answered)) = under_way.poll_next_unpin(cx) {
                 answered?;
                 // It may live long and never end a time slice.
-                accessor.with(|mut access| settle_fuel(access.as_context_mut()))?;
+                accessor.with(|mut access| charge_fuel(access.as_context_mut()))?;
                 continue;
             }
             let may_take = (under_way.is_empty() || worker.waits.load(Ordering::Acquire))
@@ -606,22 +606,22 @@ mod tests {
     #[test]
     fn an_instance_is_at_sixteen_requests_and_answers_so_many_in_its_life() {
         let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
-        let mut seats = Vec::new();
+        let mut tickets = Vec::new();
         for number in 1..=REQUESTS_MAX + 1 {
-            if seats.len() == AT_ONCE_MAX {
+            if tickets.len() == AT_ONCE_MAX {
                 let (_waits, _) = pool.ask(request());
                 assert!(takes(&pool, &worker).is_none());
-                let mut first: Seat = seats.remove(0);
+                let mut first: Ticket = tickets.remove(0);
                 first.finished = true;
             }
-            seats.push(pool.ask(request()).0);
+            tickets.push(pool.ask(request()).0);
             assert_eq!(takes(&pool, &worker).is_some(), number <= REQUESTS_MAX, "{number}");
         }
-        for seat in &mut seats {
-            seat.finished = true;
+        for ticket in &mut tickets {
+            ticket.finished = true;
         }
         assert!(!worker.close_if_idle());
-        drop(seats);
+        drop(tickets);
         assert!(worker.close_if_idle());
     }
 

@@ -29,7 +29,7 @@ use self::outcome::Outcome;
 use crate::container::{Container, Ending, asked};
 use crate::exchange::{Asked, Exchanges};
 use crate::exit;
-use crate::guest::{Guest, settle_last_fuel};
+use crate::guest::{Guest, charge_last_fuel};
 use crate::line::Line;
 use crate::permits::{Instances, Permit};
 use crate::pipe;
@@ -277,11 +277,11 @@ impl Service {
         }
         let is_head = request.method() == http::Method::HEAD;
         let outcome = Outcome::of(self, &request);
-        let (seat, is_short) = self.pool.ask(request);
+        let (ticket, is_short) = self.pool.ask(request);
         if is_short {
             self.more();
         }
-        outcome.answer(seat.answer(is_head).await)
+        outcome.answer(ticket.answer(is_head).await)
     }
 
     /// Starts an instance that answers many requests.
@@ -417,7 +417,7 @@ struct Handling {
 
 impl Drop for Handling {
     fn drop(&mut self) {
-        settle_last_fuel(&self.store);
+        charge_last_fuel(&self.store);
         if !self.has_returned {
             self.store.data_mut().abort_bodies();
         }

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use coracle_api::{Attributes, Object, ObjectKey, Revision, canonical_json};
 use serde_json::Value;
 
+use crate::deferred_op::{charged, write_at};
 use crate::pools::Pools;
 use crate::root::Root;
-use crate::settlement::{charged, write_at};
-use crate::{Applied, Change, Precondition, Refused, Settlement, Transaction, Write};
+use crate::{Applied, Change, DeferredOp, Precondition, Refused, Transaction, Write};
 
 /// The result of a transaction.
 #[derive(Debug)]
@@ -42,10 +42,10 @@ pub(crate) fn attempt(root: &Root, term: u64, transaction: &Transaction) -> Resu
         root,
         edits: Edits { pools: root.pools.clone(), objects: Vec::new() },
         pools_changed: false,
-        settled: BTreeMap::new(),
+        allocated: BTreeMap::new(),
     };
-    for settlement in &transaction.settlements {
-        draft.settle(settlement, &transaction.writes)?;
+    for deferred_op in &transaction.deferred_ops {
+        draft.execute(deferred_op, &transaction.writes)?;
     }
     let mut objects = Vec::with_capacity(transaction.writes.len());
     for (index, write) in transaction.writes.iter().enumerate() {
@@ -87,27 +87,27 @@ struct Draft<'a> {
     root: &'a Root,
     edits: Edits,
     pools_changed: bool,
-    /// The settled values for each `Put`, by its index.
-    settled: BTreeMap<usize, Vec<Settled>>,
+    /// The allocated values for each `Put`, by its index.
+    allocated: BTreeMap<usize, Vec<Allocated>>,
 }
 
-struct Settled {
+struct Allocated {
     pointers: Vec<String>,
     attribute: Option<String>,
     value: Value,
 }
 
 impl Draft<'_> {
-    fn settle(&mut self, settlement: &Settlement, writes: &[Write]) -> Result<(), Refused> {
-        match settlement {
-            Settlement::NotTerminating(key) => match self.root.object(key) {
+    fn execute(&mut self, deferred_op: &DeferredOp, writes: &[Write]) -> Result<(), Refused> {
+        match deferred_op {
+            DeferredOp::NotTerminating(key) => match self.root.object(key) {
                 None => Err(Refused::Gone(key.clone())),
                 Some(object) if object.metadata().deletion_timestamp.is_some() => {
                     Err(Refused::Terminating(key.clone()))
                 }
                 Some(_) => Ok(()),
             },
-            Settlement::Allocate { pool, owner, want, write, pointers, render, attribute } => {
+            DeferredOp::Allocate { pool, owner, want, write, pointers, render, attribute } => {
                 let malformed = || Refused::Malformed(owner.clone());
                 if !matches!(writes.get(*write), Some(Write::Put { .. })) {
                     return Err(malformed());
@@ -116,11 +116,11 @@ impl Draft<'_> {
                 let chosen = self.edits.pools.allocate(pool, step, owner, *want)?;
                 self.pools_changed |= chosen.is_new;
                 let value = render.value(chosen.value).ok_or_else(malformed)?;
-                let settled = Settled { pointers: pointers.clone(), attribute: attribute.clone(), value };
-                self.settled.entry(*write).or_default().push(settled);
+                let allocated = Allocated { pointers: pointers.clone(), attribute: attribute.clone(), value };
+                self.allocated.entry(*write).or_default().push(allocated);
                 Ok(())
             }
-            Settlement::Charge { key, amounts } => {
+            DeferredOp::Charge { key, amounts } => {
                 let object = self.root.object(key).cloned().ok_or_else(|| Refused::Gone(key.clone()))?;
                 if self.edits.objects.iter().any(|(charged, _)| charged == key)
                     || writes.iter().any(|write| write.key() == key)
@@ -130,7 +130,7 @@ impl Draft<'_> {
                 let value = charged(object.body(), amounts).ok_or_else(|| Refused::Modified(key.clone()))?;
                 self.put(key, canonical_json(&value).into(), object.attributes().clone()).map(drop)
             }
-            Settlement::Release { pool, owner, value } => {
+            DeferredOp::Release { pool, owner, value } => {
                 self.pools_changed |= self.edits.pools.release(pool, owner, *value);
                 Ok(())
             }
@@ -139,11 +139,11 @@ impl Draft<'_> {
 
     fn write(&mut self, index: usize, write: &Write) -> Result<Option<Arc<Object>>, Refused> {
         match write {
-            Write::Put { key, body, attributes } => match self.settled.remove(&index) {
+            Write::Put { key, body, attributes } => match self.allocated.remove(&index) {
                 None => self.put(key, body.clone(), attributes.clone()).map(Some),
-                Some(settled) => {
+                Some(allocated) => {
                     let (body, attributes) =
-                        fill_in(body, attributes, settled).ok_or_else(|| Refused::Malformed(key.clone()))?;
+                        fill_in(body, attributes, allocated).ok_or_else(|| Refused::Malformed(key.clone()))?;
                     self.put(key, body, attributes).map(Some)
                 }
             },
@@ -185,11 +185,11 @@ impl Draft<'_> {
     }
 }
 
-/// A body and attributes with the settled values filled in.
-fn fill_in(body: &[u8], attributes: &Attributes, settled: Vec<Settled>) -> Option<(Bytes, Attributes)> {
+/// A body and attributes with the allocated values filled in.
+fn fill_in(body: &[u8], attributes: &Attributes, allocated: Vec<Allocated>) -> Option<(Bytes, Attributes)> {
     let mut object: Value = serde_json::from_slice(body).ok()?;
     let mut attributes = attributes.clone();
-    for Settled { pointers, attribute, value } in settled {
+    for Allocated { pointers, attribute, value } in allocated {
         for pointer in &pointers {
             write_at(&mut object, pointer, value.clone())?;
         }

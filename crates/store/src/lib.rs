@@ -6,11 +6,11 @@
 mod apply;
 mod cache;
 mod codec;
+mod deferred_op;
 mod derived;
 mod pools;
 mod registries;
 mod root;
-mod settlement;
 mod sort_key;
 mod state;
 mod sweep;
@@ -18,9 +18,9 @@ mod transaction;
 mod view;
 mod window;
 
+pub use deferred_op::{DeferredOp, Pool, Render, Want};
 pub use derived::Derived;
 pub use root::stored_size;
-pub use settlement::{Pool, Render, Settlement, Want};
 pub use sort_key::{NameKey, SortKey};
 pub use state::{CodecError, Store, StoreOptions};
 pub use sweep::Sweep;

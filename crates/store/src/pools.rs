@@ -17,7 +17,7 @@ pub(crate) struct Pools {
     held: OrdMap<Arc<ObjectKey>, OrdSet<(Arc<str>, u64)>>,
 }
 
-/// A value that was settled.
+/// An allocated value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Chosen {
     pub(crate) value: u64,

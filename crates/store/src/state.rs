@@ -124,12 +124,12 @@ pub struct CodecError {
 
 impl View {
     /// Encodes the state and the window: versioned, checksummed; the same bytes on every member at the same revision
-    /// for objects, counters and settlements.
+    /// for objects, counters and pools.
     pub fn snapshot(&self) -> Vec<u8> {
         codec::encode_snapshot(self)
     }
 
-    /// The SHA-256 of objects, counters and settlements: equal on every member at the same revision.
+    /// The SHA-256 of objects, counters and pools: equal on every member at the same revision.
     pub fn digest(&self) -> [u8; 32] {
         codec::digest(self.root())
     }

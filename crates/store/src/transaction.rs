@@ -1,4 +1,4 @@
-//! A transaction: the reads a write depends on, the writes, and the settlements made when it is applied.
+//! A transaction: the reads a write depends on, the writes, and the deferred operations that run when it is applied.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use coracle_api::{Attributes, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::Settlement;
+use crate::DeferredOp;
 
 /// A condition that a write depends on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,15 +46,15 @@ impl Write {
     }
 }
 
-/// All or nothing: either every precondition and settlement holds and every write is done, or nothing happens.
+/// All or nothing: either every precondition and deferred operation holds and every write is done, or nothing happens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     /// The conditions that must hold.
     pub preconditions: Vec<Precondition>,
     /// The writes, each key once. A `Put` of the same bytes and attributes that are there changes nothing and makes no revision.
     pub writes: Vec<Write>,
-    /// The settlements to make at apply, in order.
-    pub settlements: Vec<Settlement>,
+    /// The deferred operations to execute at apply, in order.
+    pub deferred_ops: Vec<DeferredOp>,
     /// A controller's transaction carries the term of the leader that made it and is refused in any other.
     pub term: Option<u64>,
 }
@@ -66,7 +66,7 @@ impl Transaction {
             Write::Put { body, .. } => body.len() + 128,
             Write::Delete { .. } => 128,
         };
-        64 * (1 + self.preconditions.len() + self.settlements.len()) + self.writes.iter().map(put).sum::<usize>()
+        64 * (1 + self.preconditions.len() + self.deferred_ops.len()) + self.writes.iter().map(put).sum::<usize>()
     }
 }
 
@@ -84,7 +84,7 @@ pub struct Entry {
 pub struct Applied {
     /// The store's revision after it. When nothing changed it is the revision before.
     pub revision: Revision,
-    /// For each write, the object after it (`Put`, settlements' results included) or before it (`Delete`; `None`: it was not there).
+    /// For each write, the object after it (`Put`, deferred operations' results included) or before it (`Delete`; `None`: it was not there).
     pub objects: Vec<Option<Arc<Object>>>,
 }
 
@@ -122,7 +122,7 @@ pub enum Refused {
         /// The value.
         value: u64,
     },
-    /// The transaction is invalid: it writes a key twice, a body is no object, or a settlement names an unwritable
+    /// The transaction is invalid: it writes a key twice, a body is no object, or a deferred operation names an unwritable
     /// place. The preparing code has a defect, and every member refuses it alike.
     #[error("the write of {0} is malformed")]
     Malformed(ObjectKey),

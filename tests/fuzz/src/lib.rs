@@ -29,10 +29,10 @@ pub fn plant(target: &str, seeds: &[Vec<u8>]) {
 fn transaction(name: &str) -> coracle_store::Transaction {
     use coracle_api::resources::CONFIG_MAPS;
     use coracle_api::{Attributes, ObjectKey};
-    use coracle_store::{Pool, Precondition, Render, Settlement, Transaction, Want, Write};
+    use coracle_store::{Pool, Precondition, Render, DeferredOp, Transaction, Want, Write};
     let key = ObjectKey::new(CONFIG_MAPS, "default", name);
     let body = format!(r#"{{"metadata":{{"name":"{name}","namespace":"default","uid":"{name}"}},"data":{{"n":""}}}}"#);
-    let allocate = Settlement::Allocate {
+    let allocate = DeferredOp::Allocate {
         pool: Pool { name: "numbers".into(), low: 1, high: 300 },
         owner: key.clone(),
         want: Want::Any,
@@ -44,7 +44,7 @@ fn transaction(name: &str) -> coracle_store::Transaction {
     Transaction {
         preconditions: vec![Precondition::Absent(key.clone())],
         writes: vec![Write::Put { key, body: body.into(), attributes: Attributes::from([("a".into(), "b".into())]) }],
-        settlements: vec![allocate],
+        deferred_ops: vec![allocate],
         term: None,
     }
 }

@@ -9,7 +9,7 @@ mod quota;
 mod resize;
 
 use coracle_api::Status;
-use coracle_store::Settlement;
+use coracle_store::DeferredOp;
 use serde_json::Value;
 
 use crate::context::Context;
@@ -28,13 +28,13 @@ pub(crate) fn validate(context: &mut Context<'_>, object: &Value, old: Option<&V
 /// The work that a write leaves to the store: the allocations of its kind, and the charges of ResourceQuotas.
 ///
 /// As in Kubernetes, quotas come after all other admission, so that a refused object uses up nothing.
-pub(crate) fn settlements(
+pub(crate) fn deferred_ops(
     context: &mut Context<'_>,
     object: &Value,
     old: Option<&Value>,
-) -> Result<Vec<Settlement>, Status> {
+) -> Result<Vec<DeferredOp>, Status> {
     let strategy = context.strategy;
-    let mut settlements = strategy.settlements(&mut context.for_strategy(), object, old, 0);
-    settlements.extend(quota::charges(context, object, old)?);
-    Ok(settlements)
+    let mut deferred_ops = strategy.deferred_ops(&mut context.for_strategy(), object, old, 0);
+    deferred_ops.extend(quota::charges(context, object, old)?);
+    Ok(deferred_ops)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::{Object, ObjectKey, Revision, Status};
 use coracle_kinds::validation::meta;
-use coracle_store::{Precondition, Settlement, Transaction};
+use coracle_store::{DeferredOp, Precondition, Transaction};
 use serde_json::{Map, Value};
 
 use crate::admission::Operation;
@@ -88,11 +88,11 @@ pub(crate) fn propose(
     if context.view.object(&key).is_some() && !generated_name {
         return Err(Status::already_exists(&context.resource.published(), &name));
     }
-    let mut settlements: Vec<Settlement> = namespace_key.map(Settlement::NotTerminating).into_iter().collect();
-    settlements.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
-    settlements.extend(admission::builtin::settlements(context, &value, None)?);
+    let mut deferred_ops: Vec<DeferredOp> = namespace_key.map(DeferredOp::NotTerminating).into_iter().collect();
+    deferred_ops.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
+    deferred_ops.extend(admission::builtin::deferred_ops(context, &value, None)?);
     let preconditions = vec![Precondition::Absent(key.clone())];
-    let transaction = Transaction { preconditions, settlements, ..put(strategy, &key, value)? };
+    let transaction = Transaction { preconditions, deferred_ops, ..put(strategy, &key, value)? };
     if options.dry_run {
         let mut value = tried(context, &key, &transaction)?;
         metadata_of(&mut value).remove("resourceVersion");

@@ -114,8 +114,8 @@ pub(crate) fn propose_from(
         let finish = Finish::Removed(Box::new(value));
         return Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })));
     }
-    let settlements = admission::builtin::settlements(context, &value, Some(&before))?;
-    let mut transaction = Transaction { settlements, ..put(strategy, &key, value)? };
+    let deferred_ops = admission::builtin::deferred_ops(context, &value, Some(&before))?;
+    let mut transaction = Transaction { deferred_ops, ..put(strategy, &key, value)? };
     if options.dry_run {
         let mut value = create::tried(context, &key, &transaction)?;
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
@@ -126,7 +126,7 @@ pub(crate) fn propose_from(
         context.view.object(&key).is_some_and(|stored| Arc::ptr_eq(stored, old))
             && context.custom.is_none_or(Custom::is_storage)
     };
-    if transaction.settlements.is_empty() && unchanged(&transaction, old) && is_as_stored() {
+    if transaction.deferred_ops.is_empty() && unchanged(&transaction, old) && is_as_stored() {
         return Ok(Step::Respond(context.presenter().shaped(200, old, shape)));
     }
     transaction.preconditions.push(Precondition::At(key.clone(), old.revision()));

@@ -30,7 +30,7 @@ pub(super) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     }
     #[cfg(target_os = "linux")]
     if settings.host_network {
-        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&site.hands));
+        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&site.privileged));
         member.spawn("the host's network", holding);
     } else {
         #[cfg(feature = "docker")]

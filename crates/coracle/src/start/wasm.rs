@@ -31,7 +31,7 @@ pub(super) async fn join(
     let mut config = NodeConfig::new(site.name_of(member.id));
     config.service_account_tokens = true;
     #[cfg(target_os = "linux")]
-    if options.host_network && site.hands.ready().await.is_ok() {
+    if options.host_network && site.privileged.ready().await.is_ok() {
         // Where the host's network leads there, containers ask the cluster's DNS.
         config.cluster_dns = coracle_network::dns::address(&process.view()).into_iter().collect();
     }

@@ -82,7 +82,7 @@ pub(super) struct Contents {
 /// The contents to copy into the next file.
 enum Kept<'a> {
     Nothing,
-    /// The records that have a place, as they are.
+    /// The records that have a position, as they are.
     Records,
     /// A batch with everything.
     Batch(&'a WalBatch),
@@ -90,7 +90,7 @@ enum Kept<'a> {
 
 /// A record in the file.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Position {
     number: u64,
     offset: u64,
     /// The highest index of its entries; zero without any.
@@ -119,16 +119,16 @@ pub struct LogFile {
     lock: LogLock,
     out: Option<Box<dyn File>>,
     head: Head,
-    places: VecDeque<Place>,
+    positions: VecDeque<Position>,
     /// The last record that was read, as it stands in the file, and where: nothing says yet that it is durable.
-    unsettled: Option<(u64, Vec<u8>)>,
+    unsynced: Option<(u64, Vec<u8>)>,
     /// The number of the next record, where it goes, and how far zeros reach.
     next: u64,
     end: u64,
     ahead: u64,
     /// The end of the file's allocated space.
     length: u64,
-    /// How many bytes of a torn record follow `end`, until the log is settled.
+    /// How many bytes of a torn record follow `end`, until the log is made durable.
     torn: u64,
     /// The terms of entries by their first index, for naming the base of a compacted log.
     terms: VecDeque<(u64, u64)>,
@@ -153,8 +153,8 @@ impl LogFile {
             lock,
             out: None,
             head: Head::default(),
-            places: VecDeque::new(),
-            unsettled: None,
+            positions: VecDeque::new(),
+            unsynced: None,
             next: 1,
             end: 0,
             ahead: 0,
@@ -191,7 +191,7 @@ impl LogFile {
             entries: Vec::new(),
         };
         let mut has_state = head.hard_state.is_some();
-        self.places.clear();
+        self.positions.clear();
         self.terms = VecDeque::from([(head.base.index, head.base.term)]);
         self.head = head.clone();
         self.next = number + 1;
@@ -215,7 +215,7 @@ impl LogFile {
             last = Some((offset, sealed));
         }
         (self.end, self.length, self.torn) = (scan.at, scan.length, scan.written - scan.at);
-        self.unsettled = last.map(|(offset, sealed)| frame(&sealed).map(|frame| (offset, frame))).transpose()?;
+        self.unsynced = last.map(|(offset, sealed)| frame(&sealed).map(|frame| (offset, frame))).transpose()?;
         let head = Head {
             member: head.member,
             hard_state: has_state.then_some(log.hard_state),
@@ -230,11 +230,11 @@ impl LogFile {
     ///
     /// The process before may have been killed between a write and its sync, or a sync of it may have failed. Then the kernel has the last
     /// record in its memory, and believes that it is on the disk. A sync writes it only after a rewrite.
-    pub(super) fn settle(&mut self) -> io::Result<()> {
+    pub(super) fn make_durable(&mut self) -> io::Result<()> {
         let mut file = self.files.open(&self.path, Access::Change)?;
         // A failed sync may have lost the length, too. A shorter file would give the reserve away.
         file.set_length(self.length)?;
-        if let Some((offset, record)) = &self.unsettled {
+        if let Some((offset, record)) = &self.unsynced {
             file.seek(SeekFrom::Start(*offset))?;
             file.write_all(record)?;
         }
@@ -255,7 +255,7 @@ impl LogFile {
         (self.ahead, self.torn, self.out) = (self.end, 0, Some(file));
         // The file may have got its name just before that process was killed.
         self.files.sync_folder(folder_of(&self.path))?;
-        self.unsettled = None;
+        self.unsynced = None;
         Ok(())
     }
 
@@ -266,13 +266,13 @@ impl LogFile {
             return Ok(100);
         }
         if self.out.is_none() {
-            self.settle()?;
+            self.make_durable()?;
         }
         self.grow(self.end + RESERVE)?;
         Ok(((self.length - self.end).min(RESERVE) * 100 / RESERVE).max(1) as u8)
     }
 
-    /// Allocates the file up to a place, or until the disk is full. It takes small steps, to use the last free space too.
+    /// Allocates the file up to an offset, or until the disk is full. It takes small steps, to use the last free space too.
     fn grow(&mut self, until: u64) -> io::Result<()> {
         while self.length < until {
             let from = self.length;
@@ -293,7 +293,7 @@ impl LogFile {
         if self.end == 0 {
             self.begin(sealer, self.head.clone())?;
         } else if self.out.is_none() {
-            self.settle()?;
+            self.make_durable()?;
         }
         let frame = frame(&sealer.seal(&purpose(self.next), &wire::encode(&batches)))?;
         let offset = self.end;
@@ -321,7 +321,7 @@ impl LogFile {
 
     /// Discards the contents and writes a new head.
     pub(super) fn begin(&mut self, sealer: &Sealer, head: Head) -> io::Result<()> {
-        self.places.clear();
+        self.positions.clear();
         self.terms = VecDeque::from([(head.base.index, head.base.term)]);
         self.head = head;
         let new = self.replace(sealer, Kept::Nothing)?;
@@ -331,7 +331,7 @@ impl LogFile {
     /// Seals everything with the newest key.
     pub(super) fn reseal(&mut self, sealer: &Sealer, contents: Contents) -> io::Result<()> {
         let Contents { head, log } = contents;
-        self.places.clear();
+        self.positions.clear();
         self.head = head;
         let batch = WalBatch { entries: log.entries, ..WalBatch::default() };
         let new = self.replace(sealer, Kept::Batch(&batch))?;
@@ -350,7 +350,7 @@ impl LogFile {
                     self.head.base = pointer.mark;
                     self.terms = VecDeque::from([(pointer.mark.index, pointer.mark.term)]);
                     // Nothing before this record is needed.
-                    self.places.clear();
+                    self.positions.clear();
                     last = 0;
                 }
             }
@@ -374,7 +374,7 @@ impl LogFile {
                 self.head.base = SnapshotMark { index, term };
             }
         }
-        self.places.push_back(Place { number: self.next, offset, last });
+        self.positions.push_back(Position { number: self.next, offset, last });
         self.next += 1;
     }
 
@@ -383,8 +383,8 @@ impl LogFile {
     /// If a full disk prevents the rewrite, the existing log continues. Its contents are durable.
     fn leave_behind(&mut self, sealer: &Sealer) -> io::Result<()> {
         let base = self.head.base.index;
-        while self.places.front().is_some_and(|place| place.last <= base) {
-            self.places.pop_front();
+        while self.positions.front().is_some_and(|position| position.last <= base) {
+            self.positions.pop_front();
         }
         let new = match self.replace(sealer, Kept::Records) {
             Ok(new) => new,
@@ -393,9 +393,9 @@ impl LogFile {
                 return Ok(());
             }
         };
-        let first = self.places.front().map_or(self.end, |place| place.offset);
-        for place in &mut self.places {
-            place.offset = place.offset - first + new.begin;
+        let first = self.positions.front().map_or(self.end, |position| position.offset);
+        for position in &mut self.positions {
+            position.offset = position.offset - first + new.begin;
         }
         self.go_on(new)
     }
@@ -413,7 +413,7 @@ impl LogFile {
     }
 
     fn write_new(&self, path: &Path, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
-        let number = self.places.front().map_or(self.next, |place| place.number - 1);
+        let number = self.positions.front().map_or(self.next, |position| position.number - 1);
         let mut file = self.files.open(path, Access::New)?;
         let mut first = [&MAGIC[..], &[FORMAT], &number.to_le_bytes()].concat();
         first.resize(SECTOR, 0);
@@ -424,7 +424,7 @@ impl LogFile {
         match kept {
             Kept::Nothing => {}
             Kept::Records => {
-                if let Some(Place { offset, .. }) = self.places.front() {
+                if let Some(Position { offset, .. }) = self.positions.front() {
                     let mut old = self.files.open(&self.path, Access::Read)?;
                     old.seek(SeekFrom::Start(*offset))?;
                     end += self.end - offset;
@@ -449,13 +449,13 @@ impl LogFile {
     /// Goes on with a new file, once its name is durable.
     fn go_on(&mut self, new: New) -> io::Result<()> {
         self.files.sync_folder(folder_of(&self.path))?;
-        self.next = self.places.back().map_or(new.number, |place| place.number) + 1;
-        (self.end, self.ahead, self.out, self.unsettled) = (new.end, new.end + AHEAD, Some(new.file), None);
+        self.next = self.positions.back().map_or(new.number, |position| position.number) + 1;
+        (self.end, self.ahead, self.out, self.unsynced) = (new.end, new.end + AHEAD, Some(new.file), None);
         (self.length, self.torn) = (self.ahead + RESERVE, 0);
         Ok(())
     }
 
-    /// Has zeros, durable, up to a place at least. The place is within the allocated space.
+    /// Has zeros, durable, up to an offset at least. The offset is within the allocated space.
     fn reach(&mut self, until: u64) -> io::Result<()> {
         if until <= self.ahead {
             return Ok(());

@@ -6,7 +6,7 @@ use coracle_api::json::{entries, items, object_mut, present_mut, restore, set, t
 use coracle_api::typed::{Condition, Node};
 use coracle_api::{Cause, ObjectKey, Status, resources};
 use coracle_base::Now;
-use coracle_store::{Pool, Render, Settlement, Want};
+use coracle_store::{DeferredOp, Pool, Render, Want};
 use serde_json::{Value, json};
 
 use crate::authorize::node::check_created_node;
@@ -144,13 +144,13 @@ impl Strategy for NodeStrategy {
         causes.into_vec()
     }
 
-    fn settlements(
+    fn deferred_ops(
         &self,
         context: &mut StrategyContext<'_>,
         object: &Value,
         old: Option<&Value>,
         write: usize,
-    ) -> Vec<Settlement> {
+    ) -> Vec<DeferredOp> {
         let spec = &object["spec"];
         let given = items(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default();
         // A range that is not the cluster's to give is the user's own business, and so is one that is smaller than those it gives.
@@ -165,7 +165,7 @@ impl Strategy for NodeStrategy {
         let is_apart = given.is_empty()
             && object["metadata"]["annotations"]["kwok.x-k8s.io/node"] == "fake"
             && context.view.list(&resources::NODES, None).nth(few_nodes(context.ranges)).is_some();
-        let allocate = |want| Settlement::Allocate {
+        let allocate = |want| DeferredOp::Allocate {
             pool: if is_apart { fake_ranges() } else { pod_ranges(context.ranges) },
             owner: owner.clone(),
             want,
@@ -317,15 +317,15 @@ mod tests {
         world.create(&rules(), &mut object).unwrap();
         assert_eq!(object["spec"]["taints"], json!([{"key": NOT_READY, "effect": "NoSchedule"}]));
         assert_eq!(object["status"]["allocatable"], json!({"cpu": "2"}));
-        let settlements = world.settlements(&rules(), &object, None);
-        let [Settlement::Allocate { pool, want: Want::Any, pointers, render, .. }] = &settlements[..] else {
-            panic!("{settlements:?}")
+        let deferred_ops = world.deferred_ops(&rules(), &object, None);
+        let [DeferredOp::Allocate { pool, want: Want::Any, pointers, render, .. }] = &deferred_ops[..] else {
+            panic!("{deferred_ops:?}")
         };
         let first = u64::from(u32::from(Ipv4Addr::new(10, 42, 0, 0)));
         assert_eq!((pool.low, pool.high), (first, first + 65_535));
         assert_eq!((pointers.join(" "), *render), ("/spec/podCIDR /spec/podCIDRs/-".to_owned(), Render::Ipv4Range(24)));
         object["spec"]["podCIDRs"] = json!(["10.42.3.0/24"]);
-        assert!(world.settlements(&rules(), &object, Some(&object)).is_empty());
+        assert!(world.deferred_ops(&rules(), &object, Some(&object)).is_empty());
     }
 
     #[test]
@@ -334,9 +334,9 @@ mod tests {
         let mut held = |range: &str| -> Vec<u64> {
             let mut object = node();
             object["spec"] = json!({"podCIDR": range, "podCIDRs": [range]});
-            let settlements = world.settlements(&rules(), &object, None);
-            let exact = settlements.iter().map(|settlement| match settlement {
-                Settlement::Allocate { want: Want::Exactly(value), pointers, .. } if pointers.is_empty() => *value,
+            let deferred_ops = world.deferred_ops(&rules(), &object, None);
+            let exact = deferred_ops.iter().map(|deferred_op| match deferred_op {
+                DeferredOp::Allocate { want: Want::Exactly(value), pointers, .. } if pointers.is_empty() => *value,
                 other => panic!("{other:?}"),
             });
             exact.collect()

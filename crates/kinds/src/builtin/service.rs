@@ -8,7 +8,7 @@ mod warnings;
 use coracle_api::json::{default, default_zero, items, items_mut, object_mut, restore, set, text};
 use coracle_api::{Cause, Status};
 use coracle_base::Now;
-use coracle_store::Settlement;
+use coracle_store::DeferredOp;
 use serde_json::{Value, json};
 
 pub use self::allocation::ADDRESSES;
@@ -109,14 +109,14 @@ impl Strategy for ServiceStrategy {
         if subresource.is_empty() { warnings::of(object) } else { Vec::new() }
     }
 
-    fn settlements(
+    fn deferred_ops(
         &self,
         context: &mut StrategyContext<'_>,
         object: &Value,
         old: Option<&Value>,
         write: usize,
-    ) -> Vec<Settlement> {
-        allocation::settlements(context.ranges, object, old, write)
+    ) -> Vec<DeferredOp> {
+        allocation::deferred_ops(context.ranges, object, old, write)
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 
-use super::Hands;
+use super::Privileged;
 use crate::DataPlane;
 use crate::accept;
 use crate::carry::both_ways;
@@ -55,9 +55,9 @@ impl Sockets {
     }
 
     /// Serves redirected traffic until `closed`.
-    pub(super) async fn serve(self, plane: Arc<DataPlane>, hands: Arc<Hands>, closed: CancellationToken) {
+    pub(super) async fn serve(self, plane: Arc<DataPlane>, privileged: Arc<Privileged>, closed: CancellationToken) {
         let connections = accept(&plane, &self.connections, &closed);
-        let datagrams = receive(&plane, &self.datagrams, &hands, &closed);
+        let datagrams = receive(&plane, &self.datagrams, &privileged, &closed);
         tokio::select! {
             () = connections => {}
             () = datagrams => {}
@@ -161,7 +161,7 @@ fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
     }
 }
 
-async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, hands: &Hands, closed: &CancellationToken) {
+async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &Privileged, closed: &CancellationToken) {
     let (flows, questions) = (Flows::default(), Arc::new(Semaphore::new(QUESTIONS_MAX)));
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -171,7 +171,7 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, hands: &Hands,
         };
         let Ok((length, from, own)) = received else { continue };
         // Asked each time: a client may send to others from the same port, which is a flow of its own.
-        let to = match hands.meant_by(from, own).await {
+        let to = match privileged.original_destination(from, own).await {
             Ok(to) => to,
             Err(error) => {
                 tracing::debug!(%from, %error, "a datagram is lost: nobody knows whom it was meant for");

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::fences::{self, Fence};
+use super::policy_rules::{self, PodRules};
 use crate::Range;
 
 /// The table that is ours.
@@ -26,7 +26,7 @@ pub(crate) struct Plan {
     /// The ranges of containers of other clusters on this host: none of ours, and led nowhere.
     pub(crate) neighbours: Vec<Range>,
     /// The policies between containers, and between them and the outside.
-    pub(crate) fences: Vec<Fence>,
+    pub(crate) rules: Vec<PodRules>,
     /// The port of this process that takes connections.
     pub(crate) tcp: u16,
     /// The port of this process that takes datagrams for any address.
@@ -75,7 +75,7 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
         let _ = writeln!(text, "    ip daddr @cluster meta l4proto udp redirect to :{}", plan.udp);
         let _ = writeln!(text, "    ip daddr . tcp dport @external redirect to :{}", plan.tcp);
     });
-    fences::write(&mut text, &plan.fences);
+    policy_rules::write(&mut text, &plan.rules);
     text.push_str("}\n");
     text
 }
@@ -112,7 +112,7 @@ mod tests {
             external: vec![(Ipv4Addr::new(192, 0, 2, 7), 80)],
             bridges: vec![range("10.42.1.0/24").lower_half()],
             neighbours: vec![range("10.42.7.0/25")],
-            fences: Vec::new(),
+            rules: Vec::new(),
             tcp: 4001,
             udp: 4002,
             datagrams: vec![((Ipv4Addr::new(10, 43, 0, 10), 53), 4003)],

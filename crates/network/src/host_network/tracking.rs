@@ -47,7 +47,11 @@ impl Tracking {
     }
 
     /// The address that a client meant, whose datagram was redirected to `redirected_to`.
-    pub(super) fn meant_by(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
+    pub(super) fn original_destination(
+        &self,
+        client: SocketAddrV4,
+        redirected_to: SocketAddrV4,
+    ) -> io::Result<SocketAddr> {
         (&self.0).write_all(&question(client, redirected_to))?;
         let mut answer = vec![0; ANSWER_MAX];
         let length = (&self.0).read(&mut answer)?;
@@ -154,6 +158,6 @@ mod tests {
         // Without the privilege it is refused, with it there is no such entry.
         let tracking = Tracking::open().unwrap();
         let (client, own) = ("192.0.2.1:1".parse().unwrap(), "192.0.2.2:2".parse().unwrap());
-        assert!(tracking.meant_by(client, own).is_err());
+        assert!(tracking.original_destination(client, own).is_err());
     }
 }

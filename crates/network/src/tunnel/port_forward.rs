@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-use super::Place;
+use super::StreamPermit;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
 use super::upgrade::{self, Coding, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
@@ -49,7 +49,7 @@ pub struct Target {
     /// The pod.
     pub uid: Uid,
     /// Dropped when the session ends.
-    pub place: Place,
+    pub permit: StreamPermit,
 }
 
 /// Opens a session in the way that the client asks for. `ports` are those that the query names.

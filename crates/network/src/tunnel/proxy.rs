@@ -22,7 +22,7 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, split as split_stream};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-use super::Place;
+use super::StreamPermit;
 use crate::DataPlane;
 use crate::carry::one_way;
 use crate::dialer::{self, PodPort, Protocol, ServicePort};
@@ -69,7 +69,7 @@ pub struct Target {
     /// The address of the client.
     pub client: Option<IpAddr>,
     /// Dropped when a connection ends that has switched protocols.
-    pub place: Place,
+    pub permit: StreamPermit,
 }
 
 /// Whether a path asks for a request to be passed on, so that its body is not for the API server.
@@ -110,7 +110,7 @@ pub fn respond<'a>(
         } else {
             send(stream.compat(), request).await?
         };
-        let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.place)?;
+        let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.permit)?;
         let hosts = [&host, asked_host(parts).unwrap_or_default()];
         relocate(response.headers_mut(), own, &hosts);
         links::rewrite(response, |link| relocated(link, own, &hosts)).await
@@ -122,13 +122,13 @@ pub(crate) fn relay(
     plane: &DataPlane,
     mut response: Response<Incoming>,
     upgrade: Option<OnUpgrade>,
-    place: Place,
+    permit: StreamPermit,
 ) -> Result<Response<Body>, Status> {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let client = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
         let (here, shutdown) = (hyper::upgrade::on(&mut response), plane.shutdown.clone());
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             shutdown.run_until_cancelled(both_upgraded(here, client)).await;
         });
         return Ok(response.map(|_| Body::empty()));

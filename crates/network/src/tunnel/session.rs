@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, FuturesAsyncWriteCompatExt as _};
 use tokio_util::sync::CancellationToken;
 
-use super::Place;
+use super::StreamPermit;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
 use super::upgrade::{self, Coding, Incoming, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
@@ -93,7 +93,7 @@ pub struct Target {
     /// The container and the requested session.
     pub session: SessionSpec,
     /// Dropped when the session ends.
-    pub place: Place,
+    pub permit: StreamPermit,
 }
 
 /// The streams that a client wants.
@@ -120,7 +120,7 @@ pub fn respond(
         if websocket.is_none() && !parts.headers.contains_key(http::header::UPGRADE) {
             return Err(Status::bad_request("Upgrade request required"));
         }
-        let Target { plane, node, session, place } = target;
+        let Target { plane, node, session, permit } = target;
         let wanted = Wanted { stdin: session.stdin, stdout: session.stdout, stderr: session.stderr, tty: session.tty };
         let session = open(&plane, &node, session).await?;
         let shutdown = plane.shutdown.clone();
@@ -131,13 +131,13 @@ pub fn respond(
                 &[SPDY_PROTOCOL],
                 CancellationToken::new(),
                 move |_, outgoing, incoming| async move {
-                    let _place = place;
+                    let _permit = permit;
                     over_spdy(session, wanted, outgoing, incoming, &shutdown).await;
                 },
             );
         };
         Ok(websocket.on_upgrade(move |socket| async move {
-            let _place = place;
+            let _permit = permit;
             let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
             over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), &shutdown).await;
         }))

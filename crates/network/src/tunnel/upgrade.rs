@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::Place;
+use super::StreamPermit;
 
 /// How much is read of a pod at a time.
 pub(super) const PIECE: usize = 32 << 10;
@@ -68,10 +68,10 @@ pub fn tell(
     websocket: WebSocketUpgrade,
     said: impl Stream<Item = Message> + Send + 'static,
     stall: Duration,
-    place: Place,
+    permit: StreamPermit,
 ) -> Response<Body> {
     bounded(websocket).on_upgrade(move |socket| async move {
-        let _place = place;
+        let _permit = permit;
         let (mut sink, mut source) = socket.split();
         let telling = async move {
             let mut said = std::pin::pin!(said.ready_chunks(PIECES_MAX));

@@ -149,7 +149,7 @@ pub enum Output {
         /// The group at the snapshot.
         membership: Membership,
     },
-    /// A proposal is in this member's log, not committed: it is settled when this index is applied, with this term or another.
+    /// A proposal is in this member's log, not committed: its outcome is known when this index is applied, with this term or another.
     Appended {
         /// Which.
         proposal: ProposalId,

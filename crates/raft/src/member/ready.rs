@@ -143,7 +143,7 @@ impl Member {
         let Some(last) = entries.last().map(|entry| entry.index) else { return };
         for entry in entries {
             let LogEntry { index, term, kind, data } = from_raft(&entry);
-            let proposal = self.settle(index, term);
+            let proposal = self.take_proposal(index, term);
             match kind {
                 EntryKind::Normal => self.out.push(Output::Apply { term, index, proposal, data }),
                 EntryKind::Membership => {
@@ -162,7 +162,7 @@ impl Member {
 
     /// Which proposal of this member an entry is. Others that were proposed for its index are dropped, and those of an earlier term
     /// behind it: terms never fall along a log.
-    fn settle(&mut self, index: u64, term: u64) -> Option<super::ProposalId> {
+    fn take_proposal(&mut self, index: u64, term: u64) -> Option<super::ProposalId> {
         let own = self.proposals.remove(&(index, term));
         let passed = self.proposals.extract_if(.., |(at, made), _| *at <= index || *made < term);
         self.out.extend(passed.map(|(_, proposal)| Output::Dropped(proposal)));

@@ -5,7 +5,7 @@ use raft::eraftpb::MessageType;
 
 use super::io::TAIL_ENTRIES;
 use super::*;
-use crate::{Place, ReadId, Role};
+use crate::{ReadId, Role, Suffrage};
 
 mod guard;
 mod time;
@@ -30,7 +30,7 @@ struct Group {
     /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
     appended: Vec<(ProposalId, u64, u64)>,
-    settled: Vec<(ProposalId, bool)>,
+    outcomes: Vec<(ProposalId, bool)>,
     unknown: Vec<ProposalId>,
     refused: Vec<ChangeRefused>,
     readable: Vec<ReadId>,
@@ -60,7 +60,7 @@ impl Group {
             agreed: BTreeMap::new(),
             leaders: BTreeMap::new(),
             appended: Vec::new(),
-            settled: Vec::new(),
+            outcomes: Vec::new(),
             unknown: Vec::new(),
             refused: Vec::new(),
             readable: Vec::new(),
@@ -140,15 +140,15 @@ impl Group {
                 self.applied.insert(id, state);
             }
             Output::Apply { term, index, proposal, data } => {
-                self.settled.extend(proposal.map(|proposal| (proposal, true)));
+                self.outcomes.extend(proposal.map(|proposal| (proposal, true)));
                 self.apply(id, index, term, String::from_utf8_lossy(&data).into_owned());
             }
             Output::Membership { term, index, proposal, membership } => {
-                self.settled.extend(proposal.map(|proposal| (proposal, true)));
+                self.outcomes.extend(proposal.map(|proposal| (proposal, true)));
                 self.apply(id, index, term, format!("{membership:?}"));
             }
             Output::Appended { proposal, term, index } => self.appended.push((proposal, term, index)),
-            Output::Dropped(proposal) => self.settled.push((proposal, false)),
+            Output::Dropped(proposal) => self.outcomes.push((proposal, false)),
             Output::Unknown(proposal) => self.unknown.push(proposal),
             Output::Refused(_, why) => self.refused.push(why),
             Output::Readable(read) => self.readable.push(read),
@@ -181,9 +181,9 @@ impl Group {
         self.step(leader, Input::Propose(ProposalId(number), Bytes::copy_from_slice(data.as_bytes())));
     }
 
-    fn change(&mut self, number: u64, places: &[(u64, Place)]) {
+    fn change(&mut self, number: u64, suffrages: &[(u64, Suffrage)]) {
         let leader = self.leader().expect("somebody leads");
-        let change = MembershipChange(places.iter().map(|(id, place)| (MemberId(*id), *place)).collect());
+        let change = MembershipChange(suffrages.iter().map(|(id, suffrage)| (MemberId(*id), *suffrage)).collect());
         self.step(leader, Input::ChangeMembership(ProposalId(number), change));
     }
 
@@ -283,14 +283,14 @@ fn three_members_agree_and_outlive_their_leader() {
     group.run_until(|group| group.applied(new) == ["a", "b"]);
     group.down.clear();
     group.run_until(|group| group.applied(old) == ["a", "b"]);
-    assert_eq!(group.settled, [(ProposalId(1), true), (ProposalId(2), true)]);
+    assert_eq!(group.outcomes, [(ProposalId(1), true), (ProposalId(2), true)]);
 }
 
 #[test]
 fn who_does_not_lead_drops_proposals() {
     let mut group = Group::new(3);
     group.step(MemberId(1), Input::Propose(ProposalId(1), Bytes::from_static(b"a")));
-    assert_eq!(group.settled, [(ProposalId(1), false)]);
+    assert_eq!(group.outcomes, [(ProposalId(1), false)]);
 }
 
 #[test]
@@ -441,10 +441,10 @@ fn a_minority_cannot_commit_and_what_it_took_is_dropped() {
     group.run_until(|group| others.contains(&group.leader().unwrap_or(old)));
     group.propose(2, "kept");
     group.run_until(|group| others.iter().all(|id| group.applied(*id) == ["kept"]));
-    assert_eq!((group.applied(old).len(), group.settled.as_slice()), (0, [(ProposalId(2), true)].as_slice()));
+    assert_eq!((group.applied(old).len(), group.outcomes.as_slice()), (0, [(ProposalId(2), true)].as_slice()));
     group.cut.clear();
     group.run_until(|group| group.applied(old) == ["kept"]);
-    assert_eq!(group.settled, [(ProposalId(2), true), (ProposalId(1), false)]);
+    assert_eq!(group.outcomes, [(ProposalId(2), true), (ProposalId(1), false)]);
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn a_proposal_that_was_told_its_place_is_applied_there() {
     group.run_until(|group| group.leader().is_some());
     group.propose(1, "a");
     let (_, term, index) = group.appended[0];
-    group.run_until(|group| group.settled == [(ProposalId(1), true)]);
+    group.run_until(|group| group.outcomes == [(ProposalId(1), true)]);
     assert_eq!(group.agreed[&index], (term, "a".into()));
 }
 
@@ -496,22 +496,22 @@ fn one_voter_and_two_learners_become_three_voters_at_once() {
     group.propose(1, "a");
     for (number, id) in [(2, 2), (3, 3)] {
         let id = group.newcomer(id);
-        group.change(number, &[(id.0, Place::Learner)]);
+        group.change(number, &[(id.0, Suffrage::Learner)]);
         group.run_until(|group| group.applied(id) == ["a"]);
         assert_eq!(group.members[&id].status().role, Role::Learner);
     }
     group.propose(4, "b");
-    group.run_until(|group| group.settled.contains(&(ProposalId(4), true)));
+    group.run_until(|group| group.outcomes.contains(&(ProposalId(4), true)));
     let lags: Vec<u64> = group.members[&first].status().peers.iter().map(|peer| peer.lag).collect();
     assert_eq!(lags, [0, 0]);
-    group.change(5, &[(2, Place::Voter), (3, Place::Voter)]);
+    group.change(5, &[(2, Suffrage::Voter), (3, Suffrage::Voter)]);
     group.run_until(|group| (1..=3).all(|id| group.membership(MemberId(id)) == "voters 1 2 3"));
     let joint = group.trace.iter().filter(|line| line.contains("outgoing: [MemberId(1)]")).count();
     assert_eq!(joint, 3, "each member went through the joint group");
     group.down.push(first);
     group.run_until(|group| group.leader().is_some());
     group.propose(6, "c");
-    group.run_until(|group| group.settled.contains(&(ProposalId(6), true)));
+    group.run_until(|group| group.outcomes.contains(&(ProposalId(6), true)));
 }
 
 #[test]
@@ -520,12 +520,12 @@ fn learners_neither_lead_nor_count() {
     group.step(MemberId(1), Input::Tick);
     for id in [2, 3] {
         group.newcomer(id);
-        group.change(id, &[(id, Place::Learner)]);
+        group.change(id, &[(id, Suffrage::Learner)]);
         group.run_until(|group| group.members[&MemberId(id)].membership().learners.contains(&MemberId(id)));
     }
     group.down = vec![MemberId(2), MemberId(3)];
     group.propose(4, "alone");
-    assert_eq!(group.settled.last(), Some(&(ProposalId(4), true)));
+    assert_eq!(group.outcomes.last(), Some(&(ProposalId(4), true)));
     group.down = vec![MemberId(1)];
     group.pass(1_000);
     assert_eq!(group.leader(), None);
@@ -546,7 +546,7 @@ fn a_learner_catches_up_by_a_snapshot_and_keeps_it() {
     }
     group.save(first);
     group.propose(5_000, "behind the snapshot");
-    group.change(5_001, &[(2, Place::Learner)]);
+    group.change(5_001, &[(2, Suffrage::Learner)]);
     group.run_until(|group| group.wanted == Some(first));
     assert_eq!(group.snapshots_sent, 0, "the last snapshot does not know the new member");
     group.save(first);
@@ -642,14 +642,14 @@ fn a_removed_member_knows_it_and_disturbs_nobody() {
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
     let gone = (1..=3).map(MemberId).find(|id| *id != leader).unwrap();
-    group.change(1, &[(gone.0, Place::Outside)]);
-    group.run_until(|group| group.members[&gone].membership().place(gone) == Place::Outside);
+    group.change(1, &[(gone.0, Suffrage::Outside)]);
+    group.run_until(|group| group.members[&gone].membership().suffrage(gone) == Suffrage::Outside);
     assert_eq!(group.members[&gone].status().role, Role::Outside);
     let term = group.members[&leader].term();
     group.pass(1_000);
     assert_eq!((group.leader(), group.members[&leader].term()), (Some(leader), term));
     group.propose(2, "b");
-    assert_eq!(group.settled, [(ProposalId(1), true), (ProposalId(2), true)]);
+    assert_eq!(group.outcomes, [(ProposalId(1), true), (ProposalId(2), true)]);
 }
 
 #[test]
@@ -658,14 +658,14 @@ fn changes_that_would_break_the_group_are_refused() {
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
     let other = (1..=3).map(MemberId).find(|id| *id != leader).unwrap();
-    group.step(other, Input::ChangeMembership(ProposalId(1), MembershipChange::one(leader, Place::Outside)));
-    group.change(2, &[(leader.0, Place::Learner)]);
-    group.change(3, &[(1, Place::Outside), (2, Place::Outside), (3, Place::Learner)]);
-    group.change(4, &[(other.0, Place::Voter)]);
+    group.step(other, Input::ChangeMembership(ProposalId(1), MembershipChange::one(leader, Suffrage::Outside)));
+    group.change(2, &[(leader.0, Suffrage::Learner)]);
+    group.change(3, &[(1, Suffrage::Outside), (2, Suffrage::Outside), (3, Suffrage::Learner)]);
+    group.change(4, &[(other.0, Suffrage::Voter)]);
     group.down.push(other);
     group.cut = (1..=3).map(|id| (leader, MemberId(id))).collect();
-    group.change(5, &[(4, Place::Learner)]);
-    group.change(6, &[(5, Place::Learner)]);
+    group.change(5, &[(4, Suffrage::Learner)]);
+    group.change(6, &[(5, Suffrage::Learner)]);
     let names: Vec<String> = group.refused.iter().map(|why| format!("{why:?}")).collect();
     assert_eq!(names, ["NotLeader", "Leader", "NoVoter", "Nothing", "UnderWay"]);
 }
@@ -679,7 +679,7 @@ fn whoever_leads_ends_a_change_that_another_leader_began() {
     // The entry that begins the change reaches all members, and the leader is gone before it knows.
     group.stuck = Some(others[0]);
     group.down.push(others[1]);
-    group.change(1, &[(others[1].0, Place::Outside)]);
+    group.change(1, &[(others[1].0, Suffrage::Outside)]);
     let owed = group.owed.take().unwrap();
     group.stuck = None;
     group.down = vec![old];
@@ -701,17 +701,17 @@ fn who_leads_a_group_that_it_leaves_lets_another_end_the_change() {
     // The change reaches only the departing member, which then becomes the leader.
     group.stuck = Some(leaving);
     group.down.push(others[1]);
-    group.change(1, &[(leaving.0, Place::Outside)]);
+    group.change(1, &[(leaving.0, Suffrage::Outside)]);
     let owed = group.owed.take().unwrap();
     group.stuck = None;
     group.down = vec![old];
     group.step(leaving, Input::Persisted(owed));
     group.run_until(|group| group.leaders.values().any(|leader| *leader == leaving));
     group.down.clear();
-    group.run_until(|group| group.members[&leaving].membership().place(leaving) == Place::Outside);
+    group.run_until(|group| group.members[&leaving].membership().suffrage(leaving) == Suffrage::Outside);
     group.run_until(|group| group.leader().is_some_and(|leader| leader != leaving));
     group.propose(2, "b");
-    group.run_until(|group| group.settled.contains(&(ProposalId(2), true)));
+    group.run_until(|group| group.outcomes.contains(&(ProposalId(2), true)));
 }
 
 /// The founder of a group of three voters loses power. If it forgot that the change was committed, it would lead alone.
@@ -722,9 +722,9 @@ fn a_member_that_decided_alone_once_does_not_do_so_again_after_a_restart() {
     group.step(first, Input::Tick);
     for id in [2, 3] {
         group.newcomer(id);
-        group.change(id, &[(id, Place::Learner)]);
+        group.change(id, &[(id, Suffrage::Learner)]);
     }
-    group.change(4, &[(2, Place::Voter), (3, Place::Voter)]);
+    group.change(4, &[(2, Suffrage::Voter), (3, Suffrage::Voter)]);
     group.run_until(|group| (1..=3).all(|id| group.membership(MemberId(id)) == "voters 1 2 3"));
     group.down = vec![MemberId(2), MemberId(3)];
     group.restart(first, 9);

@@ -12,7 +12,7 @@ use coracle_runtime::{Login, PullPolicy};
 use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 
-use super::{Place, at, one_component};
+use super::{Backing, at, one_component};
 use crate::engine::sentence;
 use crate::shared::Shared;
 use crate::{images, labels, machine, pod, watch};
@@ -43,11 +43,11 @@ pub(crate) async fn make(
     image: &str,
     policy: PullPolicy,
     logins: Vec<Login>,
-) -> Result<Place, String> {
+) -> Result<Backing, String> {
     let parent = shared.pod_dir(pod)?.0.join("images");
     let folder = parent.join(one_component(volume)?);
     if tokio::fs::try_exists(&folder).await.map_err(at("read", &folder))? {
-        return Ok(Place::Given(folder));
+        return Ok(Backing::Given(folder));
     }
     let docker = shared.engine.awaited().await?;
     let pulled = images::pull(&docker, &shared.fetched, image, policy, logins, || shared.host.logins(image)).await;
@@ -66,7 +66,7 @@ pub(crate) async fn make(
     watch::remove(&docker, &id).await;
     pod::blocking(move || {
         archive.and_then(|archive| unpack(archive, &parent, &folder)).map_err(at("unpack the image into", &folder))?;
-        Ok(Place::Given(folder))
+        Ok(Backing::Given(folder))
     })
     .await
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_runtime::{ContainerSpec, Propagation};
 
-use super::{Mounted, Place, relative};
+use super::{Backing, Mounted, relative};
 
 /// Each process has a folder here, with a link to its view of the node's files.
 const PROC: &str = "/proc";
@@ -39,12 +39,12 @@ pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, Strin
 /// `host_pid`: the pod sees the node's processes in any case.
 pub(crate) fn masks(
     spec: &ContainerSpec,
-    volumes: &mut BTreeMap<String, Place>,
+    volumes: &mut BTreeMap<String, Backing>,
     host_pid: bool,
 ) -> Result<Vec<Mounted>, String> {
     let mut masks = BTreeMap::new();
     for mount in &spec.mounts {
-        let Some(Place::Host(volume)) = volumes.get_mut(&mount.volume) else { continue };
+        let Some(Backing::Host(volume)) = volumes.get_mut(&mount.volume) else { continue };
         if volume.protected.is_empty() {
             continue;
         }

@@ -15,7 +15,7 @@ fn pod() -> (tempfile::TempDir, PodDir) {
 
 fn write(pod: &PodDir, files: Vec<VolumeFile>) -> PathBuf {
     match pod.write_volume("config", &VolumeSource::Files(files), None).unwrap() {
-        Place::Given(folder) => folder,
+        Backing::Given(folder) => folder,
         other => panic!("{other:?}"),
     }
 }
@@ -64,7 +64,7 @@ fn the_files_of_a_volume_change_together() {
 fn given_files_are_read_only_and_a_sub_path_is_the_file_itself() {
     let (_dir, pod) = pod();
     let folder = write(&pod, vec![file("a", "1")]);
-    let mounted = |sub_path| resolve(&mount("config", sub_path), Place::Given(folder.clone()), None);
+    let mounted = |sub_path| resolve(&mount("config", sub_path), Backing::Given(folder.clone()), None);
     let Ok(Mounted::Path { read_only: true, host, .. }) = mounted(Some("a")) else { panic!() };
     assert!(host.is_file());
     assert!(mounted(Some("missing")).is_err());
@@ -75,9 +75,9 @@ fn given_files_are_read_only_and_a_sub_path_is_the_file_itself() {
 fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
     let (_dir, pod) = pod();
     let source = VolumeSource::EmptyDir { size_limit: None, in_memory: false };
-    let Place::Folder(folder) = pod.write_volume("own", &source, None).unwrap() else { panic!() };
+    let Backing::Folder(folder) = pod.write_volume("own", &source, None).unwrap() else { panic!() };
     symlink("/etc", folder.join("out")).unwrap();
-    let shared = || Place::Shared { folder: folder.clone(), name: "v".into() };
+    let shared = || Backing::Shared { folder: folder.clone(), name: "v".into() };
     let error = resolve(&mount("own", Some("out/ssh")), shared(), None).unwrap_err();
     assert!(error.contains("outside of its volume"), "{error}");
     let (part, path) = (Some("made/here".to_owned()), "/mnt".to_owned());
@@ -88,7 +88,7 @@ fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
         "the Engine finds the part itself"
     );
     assert!(folder.join("made/here").is_dir());
-    let refused = resolve(&mount("own", Some("made")), Place::Folder(folder), None).unwrap_err();
+    let refused = resolve(&mount("own", Some("made")), Backing::Folder(folder), None).unwrap_err();
     assert!(refused.contains("Docker Engine 26"), "{refused}");
 }
 
@@ -127,7 +127,7 @@ fn a_host_path_has_to_be_what_the_pod_says() {
 fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().canonicalize().unwrap();
-    let memory = |folder, has_parts| Place::Memory(Memory { name: "v".into(), folder, has_parts });
+    let memory = |folder, has_parts| Backing::Memory(Memory { name: "v".into(), folder, has_parts });
     let whole = resolve(&mount("m", None), memory(Some(folder.clone()), true), None).unwrap();
     let volume = |part: Option<&str>| Mounted::Volume {
         name: "v".into(),
@@ -161,7 +161,7 @@ fn masks(home: &Path, path: &str, mount: Mount) -> Result<Vec<String>, String> {
     let protected = ["a/data", "a/data/key", "config", "missing"].map(|name| home.join(name)).into();
     let host = HostPath { path: home.join(path), expects: String::new(), protected };
     let spec = ContainerSpec { mounts: vec![mount], ..spec() };
-    let masks = protected::masks(&spec, &mut [("host".to_owned(), Place::Host(host))].into(), false)?;
+    let masks = protected::masks(&spec, &mut [("host".to_owned(), Backing::Host(host))].into(), false)?;
     let shown = |mask| match mask {
         Mounted::Path { host, path, .. } => format!("{path}={}", host.strip_prefix(home).unwrap_or(&host).display()),
         Mounted::Empty { path } | Mounted::Volume { path, .. } => path,

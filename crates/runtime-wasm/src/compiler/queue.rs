@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// Places for a fixed number of jobs. Each image has at most one waiting job for each engine.
+/// Permits for a fixed number of jobs. Each image has at most one waiting job for each engine.
 #[derive(Clone, Debug)]
 pub(super) struct Queue(Arc<Mutex<State>>);
 
@@ -17,26 +17,26 @@ struct State {
     admitted: u64,
     arrivals: u64,
     /// The cost of each job, by rank and arrival.
-    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<Place>)>,
+    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<Permit>)>,
 }
 
 /// The right to run one job. Dropping it admits the next.
 #[derive(Debug)]
-pub(super) struct Place(Option<Queue>);
+pub(super) struct Permit(Option<Queue>);
 
 impl Queue {
-    pub(super) fn new(places: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: places.max(1), admitted: 0, arrivals: 0, waiting: BTreeMap::new() })))
+    pub(super) fn new(permits: usize) -> Self {
+        Self(Arc::new(Mutex::new(State { free: permits.max(1), admitted: 0, arrivals: 0, waiting: BTreeMap::new() })))
     }
 
     /// Joins the queue. The job leaves it when the receiver is dropped.
-    pub(super) fn enter(&self, cost: u64) -> oneshot::Receiver<Place> {
+    pub(super) fn enter(&self, cost: u64) -> oneshot::Receiver<Permit> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.lock();
         if state.free > 0 {
             state.free -= 1;
             drop(state);
-            let _ = sender.send(Place(Some(self.clone())));
+            let _ = sender.send(Permit(Some(self.clone())));
         } else {
             state.arrivals += 1;
             let rank = (state.admitted.saturating_add(cost), state.arrivals);
@@ -49,8 +49,8 @@ impl Queue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the next job out, or frees a place if no job waits.
-    fn pop(&self) -> Option<oneshot::Sender<Place>> {
+    /// Takes the next job out, or frees a permit if no job waits.
+    fn pop(&self) -> Option<oneshot::Sender<Permit>> {
         let mut state = self.lock();
         let Some((_, (cost, job))) = state.waiting.pop_first() else {
             state.free += 1;
@@ -61,7 +61,7 @@ impl Queue {
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         let Some(queue) = self.0.take() else { return };
         while let Some(job) = queue.pop() {
@@ -99,7 +99,7 @@ mod tests {
         drop(waiting);
         drop(admitted);
         let (mut next, mut last) = (queue.enter(1), queue.enter(1));
-        let _place = next.try_recv().unwrap();
+        let _permit = next.try_recv().unwrap();
         assert!(last.try_recv().is_err());
     }
 }

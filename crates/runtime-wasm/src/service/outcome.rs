@@ -22,13 +22,13 @@ pub(super) struct Outcome {
     method: Method,
     uri: Uri,
     /// The answer is complete, or the log has its line.
-    is_settled: bool,
+    is_accounted_for: bool,
 }
 
 impl Outcome {
     pub(super) fn of<B>(service: &Arc<Service>, request: &Request<B>) -> Self {
         let (method, uri) = (request.method().clone(), request.uri().clone());
-        Self { service: Arc::clone(service), method, uri, is_settled: false }
+        Self { service: Arc::clone(service), method, uri, is_accounted_for: false }
     }
 
     /// The response for the client. `None`: the handler ended without an answer.
@@ -55,7 +55,7 @@ impl Outcome {
 
     /// The line leaves the query out, which may hold secrets.
     fn fail(&mut self, why: &str) {
-        if !std::mem::replace(&mut self.is_settled, true) {
+        if !std::mem::replace(&mut self.is_accounted_for, true) {
             let line = format!("{:.PATH_MAX$} {:.PATH_MAX$}: {why}", self.method.as_str(), self.uri.path());
             self.service.container.stderr(&self.service.shared).line(&line);
         }
@@ -64,7 +64,7 @@ impl Outcome {
 
 impl Drop for Outcome {
     fn drop(&mut self) {
-        if !self.is_settled && self.service.fatal.borrow().is_some() {
+        if !self.is_accounted_for && self.service.fatal.borrow().is_some() {
             self.fail("the answer broke off: the container exceeded a limit");
         }
     }
@@ -86,7 +86,7 @@ impl Body for Watched {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match &frame {
             Some(Ok(frame)) => self.missing = self.missing.saturating_sub(frame.data_ref().map_or(0, Bytes::len)),
-            None if self.missing == 0 => self.outcome.is_settled = true,
+            None if self.missing == 0 => self.outcome.is_accounted_for = true,
             Some(Err(_)) | None => self.outcome.fail("the answer broke off: the guest did not finish the body"),
         }
         Poll::Ready(frame)

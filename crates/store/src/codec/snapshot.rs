@@ -1,4 +1,4 @@
-//! The whole state in one piece: objects, counters and settlements, then the window, then a SHA-256 over all of it.
+//! The whole state in one piece: objects, counters and pools, then the window, then a SHA-256 over all of it.
 //!
 //! The encoded window runs from the newest change to the oldest, and holds only the old objects. Undoing the changes in that
 //! order recovers the new ones. Allocations of earlier revisions are not carried.
@@ -40,7 +40,7 @@ pub(crate) fn encode_snapshot(view: &View) -> Vec<u8> {
     out
 }
 
-/// The SHA-256 of objects, counters and settlements.
+/// The SHA-256 of objects, counters and pools.
 pub(crate) fn digest(root: &Root) -> [u8; 32] {
     let mut out = Vec::new();
     write_state(&mut out, root);

@@ -7,13 +7,13 @@ use proptest::prelude::*;
 use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::{Pool, Precondition, Render, Settlement, Store, StoreOptions, Transaction, Want, Write};
+use crate::{DeferredOp, Pool, Precondition, Render, Store, StoreOptions, Transaction, Want, Write};
 
 /// An entry with one of everything.
 fn entry() -> Entry {
     let key = ObjectKey::new(CONFIG_MAPS, "default", "a");
     let custom = GroupResource { group: "example.com".to_owned().into(), resource: "widgets".to_owned().into() };
-    let allocate = |want, render, attribute: Option<&str>| Settlement::Allocate {
+    let allocate = |want, render, attribute: Option<&str>| DeferredOp::Allocate {
         pool: Pool { name: "numbers".into(), low: 0, high: u64::MAX },
         owner: key.clone(),
         want,
@@ -31,12 +31,12 @@ fn entry() -> Entry {
     let everything = Transaction {
         preconditions: vec![Precondition::Absent(key.clone()), Precondition::At(namespace.clone(), Revision(1))],
         writes: vec![put("a", &key), Write::Delete { key: namespace.clone() }],
-        settlements: vec![
-            Settlement::NotTerminating(namespace.clone()),
+        deferred_ops: vec![
+            DeferredOp::NotTerminating(namespace.clone()),
             allocate(Want::Any, Render::Number, None),
             allocate(Want::Exactly(300), Render::Ipv4, Some("x")),
             allocate(Want::Exactly(512), Render::Ipv4Range(24), None),
-            Settlement::Release { pool: "numbers".into(), owner: key.clone(), value: 7 },
+            DeferredOp::Release { pool: "numbers".into(), owner: key.clone(), value: 7 },
         ],
         term: Some(3),
     };
@@ -70,11 +70,11 @@ fn an_entry_is_read_as_it_was_written() {
 #[test]
 fn the_formats_stay_as_they_are() {
     let mut entry = entry();
-    let charge = Settlement::Charge {
+    let charge = DeferredOp::Charge {
         key: entry.transactions[0].writes[0].key().clone(),
         amounts: vec![("pods".into(), "1".into())],
     };
-    entry.transactions[1].settlements.push(charge);
+    entry.transactions[1].deferred_ops.push(charge);
     let digest = |bytes: &[u8]| format!("{:.16x}", Sha256::digest(bytes));
     assert_eq!([digest(&entry.encode()), digest(&snapshot())], ["4d0f1a0cf4437648", "ae79fa9ee0227a22"]);
 }

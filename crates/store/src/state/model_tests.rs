@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use coracle_api::resources::{CONFIG_MAPS, PODS};
 use coracle_api::{Attributes, GroupResource, ObjectKey, canonical_json};
 use proptest::prelude::*;
@@ -9,7 +10,7 @@ use proptest::sample::select;
 use serde_json::json;
 
 use super::*;
-use crate::{Change, Pool, Precondition, Render, Settlement, Want, Write};
+use crate::{Change, DeferredOp, Pool, Precondition, Render, Want, Write};
 
 const POOL: &str = "numbers";
 const POOL_SIZE: u64 = 4;
@@ -20,7 +21,7 @@ struct Step {
     seconds: i64,
     precondition: Option<(ObjectKey, Expected)>,
     writes: Vec<(ObjectKey, Option<Content>)>,
-    settle: Option<Settle>,
+    deferred: Option<Deferred>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +39,7 @@ struct Content {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Settle {
+enum Deferred {
     Any,
     Exactly(u64),
     Release(u64),
@@ -62,18 +63,19 @@ fn keys() -> impl Strategy<Value = ObjectKey> {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let expected = select(vec![Expected::Absent, Expected::Current, Expected::Current, Expected::Stale]);
     let content = (0..3_u8, 0..3_u8, 0..3_u8).prop_map(|(data, owner, node)| Content { data, owner, node });
-    let settle = prop_oneof![
-        Just(Settle::Any),
-        (0..POOL_SIZE + 1).prop_map(Settle::Exactly),
-        (0..POOL_SIZE).prop_map(Settle::Release)
+    let deferred = prop_oneof![
+        Just(Deferred::Any),
+        (0..POOL_SIZE + 1).prop_map(Deferred::Exactly),
+        (0..POOL_SIZE).prop_map(Deferred::Release)
     ];
     let step = (
         0..20_i64,
         proptest::option::weighted(0.3, (keys(), expected)),
         proptest::collection::vec((keys(), proptest::option::weighted(0.7, content)), 0..4),
-        proptest::option::weighted(0.3, settle),
+        proptest::option::weighted(0.3, deferred),
     );
-    let step = step.prop_map(|(seconds, precondition, writes, settle)| Step { seconds, precondition, writes, settle });
+    let step =
+        step.prop_map(|(seconds, precondition, writes, deferred)| Step { seconds, precondition, writes, deferred });
     proptest::collection::vec(step, 1..40)
 }
 
@@ -85,11 +87,11 @@ fn transaction(step: &Step, model: &Model) -> Transaction {
         Expected::Stale => Precondition::At(key.clone(), Revision(revision_of(key).0 + 1)),
     });
     let writes: Vec<Write> = step.writes.iter().map(|(key, content)| write(key, content.as_ref())).collect();
-    let settlements = match (step.settle, writes.first()) {
-        (Some(settle), Some(Write::Put { key, .. })) => vec![settlement(settle, key)],
+    let deferred_ops = match (step.deferred, writes.first()) {
+        (Some(deferred), Some(Write::Put { key, .. })) => vec![deferred_op(deferred, key)],
         _ => Vec::new(),
     };
-    Transaction { preconditions: precondition.collect(), writes, settlements, term: None }
+    Transaction { preconditions: precondition.collect(), writes, deferred_ops, term: None }
 }
 
 fn write(key: &ObjectKey, content: Option<&Content>) -> Write {
@@ -103,13 +105,13 @@ fn write(key: &ObjectKey, content: Option<&Content>) -> Write {
     }
 }
 
-fn settlement(settle: Settle, owner: &ObjectKey) -> Settlement {
-    let want = match settle {
-        Settle::Any => Want::Any,
-        Settle::Exactly(value) => Want::Exactly(value),
-        Settle::Release(value) => return Settlement::Release { pool: POOL.into(), owner: owner.clone(), value },
+fn deferred_op(deferred: Deferred, owner: &ObjectKey) -> DeferredOp {
+    let want = match deferred {
+        Deferred::Any => Want::Any,
+        Deferred::Exactly(value) => Want::Exactly(value),
+        Deferred::Release(value) => return DeferredOp::Release { pool: POOL.into(), owner: owner.clone(), value },
     };
-    Settlement::Allocate {
+    DeferredOp::Allocate {
         pool: Pool { name: POOL.into(), low: 0, high: POOL_SIZE - 1 },
         owner: owner.clone(),
         want,
@@ -139,28 +141,28 @@ impl Model {
         if let Some(twice) = (0..keys.len()).find(|n| keys[..*n].contains(&keys[*n])) {
             return Some(Refused::Malformed(keys[twice].clone()));
         }
-        match transaction.settlements.first() {
-            Some(Settlement::Allocate { want: Want::Exactly(value), .. }) if *value >= POOL_SIZE => {
+        match transaction.deferred_ops.first() {
+            Some(DeferredOp::Allocate { want: Want::Exactly(value), .. }) if *value >= POOL_SIZE => {
                 Some(Refused::OutOfRange { pool: POOL.into(), value: *value })
             }
-            Some(Settlement::Allocate { want: Want::Exactly(value), owner, .. })
+            Some(DeferredOp::Allocate { want: Want::Exactly(value), owner, .. })
                 if self.held.get(value).is_some_and(|holder| holder != owner) =>
             {
                 Some(Refused::Taken { pool: POOL.into(), value: *value })
             }
-            Some(Settlement::Allocate { want: Want::Any, .. }) if self.held.len() as u64 == POOL_SIZE => {
+            Some(DeferredOp::Allocate { want: Want::Any, .. }) if self.held.len() as u64 == POOL_SIZE => {
                 Some(Refused::Exhausted(POOL.into()))
             }
             _ => None,
         }
     }
 
-    /// Repeats an applied transaction in the model, and reads the settled value from the object.
+    /// Repeats an applied transaction in the model, and reads the allocated value from the object.
     fn follow(&mut self, transaction: &Transaction, applied: &Applied) {
         let before = (self.objects.clone(), self.held.clone());
         let next = Revision(self.revision.0 + 1);
-        match transaction.settlements.first() {
-            Some(Settlement::Allocate { want, owner, .. }) => {
+        match transaction.deferred_ops.first() {
+            Some(DeferredOp::Allocate { want, owner, .. }) => {
                 let object = applied.objects[0].as_ref().unwrap();
                 let value = object.value(None)["number"].as_u64().unwrap();
                 match want {
@@ -169,7 +171,7 @@ impl Model {
                 }
                 self.held.insert(value, owner.clone());
             }
-            Some(Settlement::Release { owner, value, .. }) if self.held.get(value) == Some(owner) => {
+            Some(DeferredOp::Release { owner, value, .. }) if self.held.get(value) == Some(owner) => {
                 self.held.remove(value);
             }
             _ => {}

@@ -5,7 +5,7 @@ use coracle_api::{Attributes, ObjectKey, Uid, canonical_json};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Expired, Pool, Precondition, Render, Settlement, Want, Write};
+use crate::{DeferredOp, Expired, Pool, Precondition, Render, Want, Write};
 
 fn key(name: &str) -> ObjectKey {
     ObjectKey::new(CONFIG_MAPS, "default", name)
@@ -97,20 +97,20 @@ fn a_transaction_is_refused_whole() {
 fn nothing_is_created_in_what_is_going_away() {
     let mut store = Store::new(StoreOptions::default());
     let namespace = |name: &str| ObjectKey::new(NAMESPACES, "", name);
-    let settled =
-        |name| Transaction { settlements: vec![Settlement::NotTerminating(namespace(name))], ..write([put("a", 1)]) };
+    let requiring =
+        |name| Transaction { deferred_ops: vec![DeferredOp::NotTerminating(namespace(name))], ..write([put("a", 1)]) };
     let going = json!({"metadata": {"name": "going", "deletionTimestamp": "2026-11-22T10:31:34Z"}});
     let staying = json!({"metadata": {"name": "staying"}});
     let both = [put_value(namespace("going"), &going), put_value(namespace("staying"), &staying)];
     apply(&mut store, write(both)).unwrap();
-    assert_eq!(apply(&mut store, settled("absent")), Err(Refused::Gone(namespace("absent"))));
-    assert_eq!(apply(&mut store, settled("going")), Err(Refused::Terminating(namespace("going"))));
-    assert!(apply(&mut store, settled("staying")).is_ok());
+    assert_eq!(apply(&mut store, requiring("absent")), Err(Refused::Gone(namespace("absent"))));
+    assert_eq!(apply(&mut store, requiring("going")), Err(Refused::Terminating(namespace("going"))));
+    assert!(apply(&mut store, requiring("staying")).is_ok());
 }
 
 fn service(name: &str, want: Want) -> Transaction {
     let key = ObjectKey::new(SERVICES, "default", name);
-    let settlement = Settlement::Allocate {
+    let deferred_op = DeferredOp::Allocate {
         pool: Pool { name: "service-addresses".into(), low: 0x0a2b_0001, high: 0x0a2b_0002 },
         owner: key.clone(),
         want,
@@ -120,7 +120,7 @@ fn service(name: &str, want: Want) -> Transaction {
         attribute: Some("spec.clusterIP".into()),
     };
     let body = json!({"metadata": {"name": name}, "spec": {}});
-    Transaction { settlements: vec![settlement], ..write([put_value(key, &body)]) }
+    Transaction { deferred_ops: vec![deferred_op], ..write([put_value(key, &body)]) }
 }
 
 #[test]
@@ -163,22 +163,22 @@ fn keeping_a_value_changes_nothing_and_releasing_it_does() {
     apply(&mut store, service("a", Want::Exactly(0x0a2b_0002))).unwrap();
     assert_eq!(revision(apply(&mut store, service("a", Want::Exactly(0x0a2b_0002)))), 1);
     let owner = ObjectKey::new(SERVICES, "default", "a");
-    let release = Settlement::Release { pool: "service-addresses".into(), owner, value: 0x0a2b_0002 };
-    let release = Transaction { settlements: vec![release], ..Transaction::default() };
+    let release = DeferredOp::Release { pool: "service-addresses".into(), owner, value: 0x0a2b_0002 };
+    let release = Transaction { deferred_ops: vec![release], ..Transaction::default() };
     assert_eq!(revision(apply(&mut store, release.clone())), 2);
     assert_eq!(revision(apply(&mut store, release)), 2);
 }
 
 #[test]
-fn a_settlement_that_cannot_be_written_is_refused() {
+fn a_deferred_op_that_cannot_be_written_is_refused() {
     let mut store = Store::new(StoreOptions::default());
     let malformed = Err(Refused::Malformed(ObjectKey::new(SERVICES, "default", "a")));
     let mut through_text = service("a", Want::Any);
     let mut no_such_write = service("a", Want::Any);
-    if let Settlement::Allocate { pointers, .. } = &mut through_text.settlements[0] {
+    if let DeferredOp::Allocate { pointers, .. } = &mut through_text.deferred_ops[0] {
         pointers.push("/metadata/name/x".into());
     }
-    if let Settlement::Allocate { write, .. } = &mut no_such_write.settlements[0] {
+    if let DeferredOp::Allocate { write, .. } = &mut no_such_write.deferred_ops[0] {
         *write = 1;
     }
     assert_eq!(apply(&mut store, through_text), malformed);

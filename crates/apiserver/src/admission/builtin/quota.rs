@@ -7,7 +7,7 @@ use coracle_api::json::{entries, items, text};
 use coracle_api::quota::{Quota, Usage};
 use coracle_api::resources::RESOURCE_QUOTAS;
 use coracle_api::{Quantity, Status};
-use coracle_store::Settlement;
+use coracle_store::DeferredOp;
 use serde_json::Value;
 
 use crate::context::Context;
@@ -17,7 +17,7 @@ use crate::context::Context;
 /// # Errors
 ///
 /// 403 where a quota has no room or no `status.used` yet, or a container does not state an amount that a quota limits.
-pub(super) fn charges(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<Vec<Settlement>, Status> {
+pub(super) fn charges(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<Vec<DeferredOp>, Status> {
     let (view, resource, namespace) = (context.view, &context.resource.group_resource, Some(&*context.path.namespace));
     let mut charges = Vec::new();
     if view.count(&RESOURCE_QUOTAS, namespace) == 0 || !matches!(&*context.path.subresource, "" | "resize") {
@@ -45,7 +45,7 @@ pub(super) fn charges(context: &Context<'_>, object: &Value, old: Option<&Value>
         check_room(&key.name, status, &amounts).map_err(forbidden)?;
         if !amounts.is_empty() {
             let amounts = amounts.into_iter().map(|(name, amount)| (name, amount.to_string())).collect();
-            charges.push(Settlement::Charge { key: key.clone(), amounts });
+            charges.push(DeferredOp::Charge { key: key.clone(), amounts });
         }
     }
     Ok(charges)

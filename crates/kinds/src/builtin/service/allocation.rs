@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use coracle_api::json::{items, text};
 use coracle_api::{ObjectKey, Status, resources};
-use coracle_store::{Pool, Render, Settlement, Want};
+use coracle_store::{DeferredOp, Pool, Render, Want};
 use serde_json::Value;
 
 use super::{needs_health_check, needs_node_port};
@@ -19,8 +19,8 @@ pub const ADDRESSES: &str = "service-addresses";
 const NODE_PORTS: &str = "node-ports";
 
 /// The allocations and releases for a change of a Service.
-pub(super) fn settlements(ranges: &Ranges, new: &Value, old: Option<&Value>, write: usize) -> Vec<Settlement> {
-    let mut plan = Plan { owner: owner_of(new), write, settlements: Vec::new() };
+pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>, write: usize) -> Vec<DeferredOp> {
+    let mut plan = Plan { owner: owner_of(new), write, deferred_ops: Vec::new() };
     plan.release(ADDRESSES, old.and_then(address_of), address_of(new));
     let (had, has) = (old.map(node_ports_of).unwrap_or_default(), node_ports_of(new));
     for port in &had {
@@ -28,25 +28,25 @@ pub(super) fn settlements(ranges: &Ranges, new: &Value, old: Option<&Value>, wri
     }
     plan.address(ranges, new, old);
     plan.node_ports(ranges, new, &had);
-    plan.settlements
+    plan.deferred_ops
 }
 
 #[derive(Debug)]
 struct Plan {
     owner: ObjectKey,
     write: usize,
-    settlements: Vec<Settlement>,
+    deferred_ops: Vec<DeferredOp>,
 }
 
 impl Plan {
     fn release(&mut self, pool: &str, had: Option<u64>, has: Option<u64>) {
         if let Some(value) = had.filter(|value| has != Some(*value)) {
-            self.settlements.push(Settlement::Release { pool: pool.into(), owner: self.owner.clone(), value });
+            self.deferred_ops.push(DeferredOp::Release { pool: pool.into(), owner: self.owner.clone(), value });
         }
     }
 
     fn allocate(&mut self, pool: Pool, want: Want, pointers: Vec<String>, render: Render, attribute: Option<&str>) {
-        self.settlements.push(Settlement::Allocate {
+        self.deferred_ops.push(DeferredOp::Allocate {
             pool,
             owner: self.owner.clone(),
             want,
@@ -130,7 +130,7 @@ fn node_ports(ranges: &Ranges) -> Pool {
 
 /// Refuses addresses and ports that lie outside their ranges or are another's; those that the object had already are its own.
 ///
-/// Two that ask for the same at the same time both pass here: the settlement decides then.
+/// Two that ask for the same at the same time both pass here: the deferred operation decides then.
 pub(super) fn check(context: &StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
     let mut causes = Causes::new();
     if let Some(value) = address_of(object).filter(|_| old.and_then(address_of).is_none()) {

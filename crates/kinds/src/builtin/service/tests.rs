@@ -1,5 +1,5 @@
 use coracle_api::resources;
-use coracle_store::{Settlement, Want};
+use coracle_store::{DeferredOp, Want};
 use serde_json::{Value, json};
 
 use super::rules;
@@ -21,8 +21,8 @@ fn holding() -> World {
     let mut held = stored();
     held["spec"]["type"] = "NodePort".into();
     held["spec"]["ports"][0]["nodePort"] = 30_080.into();
-    let settlements = World::new().settlements(&rules(), &held, None);
-    World::new().with_settled(&resources::SERVICES, held, settlements)
+    let deferred_ops = World::new().deferred_ops(&rules(), &held, None);
+    World::new().with_settled(&resources::SERVICES, held, deferred_ops)
 }
 
 #[track_caller]
@@ -36,17 +36,17 @@ fn wrong(mut object: Value) -> Vec<String> {
     texts(rules().validate(&object, None, ""))
 }
 
-/// A short form of the settlements: allocations with their targets, and releases.
+/// A short form of the deferred operations: allocations with their targets, and releases.
 fn plan(object: &Value, old: Option<&Value>) -> Vec<String> {
-    let short = |settlement: Settlement| match settlement {
-        Settlement::Allocate { pool, want: Want::Any, pointers, .. } => {
+    let short = |deferred_op: DeferredOp| match deferred_op {
+        DeferredOp::Allocate { pool, want: Want::Any, pointers, .. } => {
             format!("{} any {}", pool.name, pointers.join(" "))
         }
-        Settlement::Allocate { pool, want: Want::Exactly(value), .. } => format!("{} {value}", pool.name),
-        Settlement::Release { pool, value, .. } => format!("{pool} back {value}"),
+        DeferredOp::Allocate { pool, want: Want::Exactly(value), .. } => format!("{} {value}", pool.name),
+        DeferredOp::Release { pool, value, .. } => format!("{pool} back {value}"),
         other => format!("{other:?}"),
     };
-    World::new().settlements(&rules(), object, old).into_iter().map(short).collect()
+    World::new().deferred_ops(&rules(), object, old).into_iter().map(short).collect()
 }
 
 #[test]

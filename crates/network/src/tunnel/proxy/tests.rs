@@ -151,7 +151,7 @@ fn target(resource: &str, port: Option<&str>, https: bool) -> Target {
         port,
         https,
         client: None,
-        place: None,
+        permit: None,
     }
 }
 
@@ -255,14 +255,14 @@ async fn a_connection_that_its_client_closed_ends_though_the_target_says_nothing
     let mut request = get(&format!("{POD}/mute"));
     request.headers_mut().insert("connection", HeaderValue::from_static("Upgrade"));
     request.headers_mut().insert("upgrade", HeaderValue::from_static("websocket"));
-    let place = Arc::new(());
+    let permit = Arc::new(());
     let mut target = target("pods", None, false);
-    target.place = Some(Arc::clone(&place) as _);
+    target.permit = Some(Arc::clone(&permit) as _);
     let mut response = ask(target, request).await;
     assert_eq!(response.status(), 101);
     let mut client = TokioIo::new(hyper::upgrade::on(&mut response).await.unwrap());
     client.shutdown().await.unwrap();
-    while Arc::strong_count(&place) > 1 {
+    while Arc::strong_count(&permit) > 1 {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

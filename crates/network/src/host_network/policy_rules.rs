@@ -26,14 +26,14 @@ const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// A container pod of this host that policies are about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fence {
+pub(crate) struct PodRules {
     address: Ipv4Addr,
     /// The allowed ingress and egress; `None`: all traffic.
     ingress: Option<Vec<Opening>>,
     egress: Option<Vec<Opening>>,
 }
 
-/// The revisions that the fences depend on.
+/// The revisions that the policy rules depend on.
 pub(super) fn changes(view: &View) -> [Revision; 3] {
     if view.count(&NETWORK_POLICIES, None) == 0 {
         return [view.last_change(&NETWORK_POLICIES), Revision(0), Revision(0)];
@@ -41,29 +41,29 @@ pub(super) fn changes(view: &View) -> [Revision; 3] {
     [NETWORK_POLICIES, PODS, NAMESPACES].map(|resource| view.last_change(&resource))
 }
 
-/// The fences of the containers on these bridges.
-pub(super) fn of(view: &View, bridges: &[Range]) -> Vec<Fence> {
+/// The policy rules of the containers on these bridges.
+pub(super) fn of(view: &View, bridges: &[Range]) -> Vec<PodRules> {
     if view.count(&NETWORK_POLICIES, None) == 0 {
         return Vec::new();
     }
     let here = |address: IpAddr| bridges.iter().any(|bridge| bridge.contains(address));
-    let fence = |(pod, address)| {
+    let pod_rules = |(pod, address)| {
         let IpAddr::V4(address) = address else { return None };
         let [ingress, egress] = ["ingress", "egress"].map(|direction| dialer::openings(view, pod, direction));
-        (ingress.is_some() || egress.is_some()).then_some(Fence { address, ingress, egress })
+        (ingress.is_some() || egress.is_some()).then_some(PodRules { address, ingress, egress })
     };
-    let mut fences: Vec<Fence> = dialer::pods_in(view, here).filter_map(fence).collect();
-    fences.sort_unstable_by_key(|fence| fence.address);
-    fences
+    let mut rules: Vec<PodRules> = dialer::pods_in(view, here).filter_map(pod_rules).collect();
+    rules.sort_unstable_by_key(|pod_rules| pod_rules.address);
+    rules
 }
 
-/// Writes the chains: one a fenced direction of a pod, and the one that leads to them.
-pub(super) fn write(text: &mut String, fences: &[Fence]) {
-    if fences.is_empty() {
+/// Writes the chains: one for each isolated direction of a pod, and the one that leads to them.
+pub(super) fn write(text: &mut String, rules: &[PodRules]) {
+    if rules.is_empty() {
         return;
     }
     let mut jumps = String::new();
-    for Fence { address, ingress, egress } in fences {
+    for PodRules { address, ingress, egress } in rules {
         let name = format!("{:08x}", u32::from(*address));
         // The sender's policies come first, as in the Dialer.
         for (direction, from, to, openings) in [("out", "saddr", "daddr", egress), ("in", "daddr", "saddr", ingress)] {
@@ -76,7 +76,7 @@ pub(super) fn write(text: &mut String, fences: &[Fence]) {
             let _ = writeln!(jumps, "    ip {from} {address} jump {direction}_{name}");
         }
     }
-    text.push_str("  chain fences {\n    type filter hook forward priority -5; policy accept;\n");
+    text.push_str("  chain policies {\n    type filter hook forward priority -5; policy accept;\n");
     let _ = writeln!(text, "    ct state established,related accept\n{jumps}  }}");
 }
 
@@ -124,13 +124,13 @@ pub(super) fn blind() -> Option<String> {
 
 /// Tells policies that they do not hold here.
 #[derive(Debug)]
-pub(super) struct Unfenced {
+pub(super) struct Unenforced {
     plane: Arc<DataPlane>,
     reporter: Reporter,
     told: BTreeSet<(ObjectKey, Revision)>,
 }
 
-impl Unfenced {
+impl Unenforced {
     pub(super) fn new(plane: &Arc<DataPlane>) -> Self {
         Self { plane: Arc::clone(plane), reporter: Reporter::new(plane, COMPONENT), told: BTreeSet::new() }
     }
@@ -170,26 +170,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fenced_pod_has_a_chain_a_direction_that_ends_in_a_refusal() {
+    fn an_isolated_pod_has_a_chain_a_direction_that_ends_in_a_refusal() {
         let peers = (
             BTreeSet::from([Ipv4Addr::new(10, 42, 1, 5)]),
             vec![("192.0.2.0/24".to_owned(), vec!["192.0.2.7/32".to_owned()]), ("fd00::/8".to_owned(), Vec::new())],
         );
         let opening = Opening { peers: Some(peers), ports: Some(vec![(Protocol::Tcp, 80, 90)]) };
-        let fence = Fence {
+        let pod_rules = PodRules {
             address: Ipv4Addr::new(10, 42, 1, 2),
             ingress: Some(vec![opening]),
             egress: Some(vec![Opening::default()]),
         };
         let mut text = String::new();
-        write(&mut text, &[fence]);
+        write(&mut text, &[pod_rules]);
         assert_eq!(
             text,
             "  chain out_0a2a0102 {\n    return\n    meta l4proto tcp reject with tcp reset\n    reject\n  }\n  \
              chain in_0a2a0102 {\n    ip saddr { 10.42.1.5 } tcp dport 80-90 return\n    \
              ip saddr 192.0.2.0/24 ip saddr != 192.0.2.7/32 tcp dport 80-90 return\n    \
              meta l4proto tcp reject with tcp reset\n    reject\n  }\n  \
-             chain fences {\n    type filter hook forward priority -5; policy accept;\n    \
+             chain policies {\n    type filter hook forward priority -5; policy accept;\n    \
              ct state established,related accept\n    ip saddr 10.42.1.2 jump out_0a2a0102\n    \
              ip daddr 10.42.1.2 jump in_0a2a0102\n  }\n"
         );

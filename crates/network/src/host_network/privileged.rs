@@ -52,12 +52,12 @@ pub(super) enum Order {
     List,
     /// Remove the table.
     Remove,
-    /// Lead a range to this host.
-    Lead(Range),
-    /// Lead it no more.
-    Leave(Range),
+    /// Route a range to this host.
+    AddRoute(Range),
+    /// Remove that route.
+    RemoveRoute(Range),
     /// Look up the original destination of a redirected datagram.
-    Meant { client: SocketAddrV4, redirected_to: SocketAddrV4 },
+    OriginalDestination { client: SocketAddrV4, redirected_to: SocketAddrV4 },
 }
 
 /// Carries out orders.
@@ -73,18 +73,20 @@ impl Work {
             Order::Apply(rules) => tools::apply(&rules).await.map(nothing),
             Order::List => tools::listed().await,
             Order::Remove => tools::remove().await.map(nothing),
-            Order::Lead(range) => tools::add_route(range).await.map(nothing),
-            Order::Leave(range) => tools::remove_route(range).await.map(nothing),
-            Order::Meant { client, redirected_to } => self.meant_by(client, redirected_to).map(|to| to.to_string()),
+            Order::AddRoute(range) => tools::add_route(range).await.map(nothing),
+            Order::RemoveRoute(range) => tools::remove_route(range).await.map(nothing),
+            Order::OriginalDestination { client, redirected_to } => {
+                self.original_destination(client, redirected_to).map(|to| to.to_string())
+            }
         }
     }
 
-    fn meant_by(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
+    fn original_destination(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
         let mut tracking = self.tracking.lock().unwrap_or_else(PoisonError::into_inner);
         if tracking.is_none() {
             *tracking = Some(Tracking::open()?);
         }
-        let asked = tracking.as_ref().map(|tracking| tracking.meant_by(client, redirected_to));
+        let asked = tracking.as_ref().map(|tracking| tracking.original_destination(client, redirected_to));
         asked.unwrap_or_else(|| Err(io::ErrorKind::NotConnected.into()))
     }
 }
@@ -100,7 +102,7 @@ pub trait Helpers: Debug + Send + Sync {
 
 /// The process or helper that changes the host's network for the members of this process.
 #[derive(Debug)]
-pub struct Hands {
+pub struct Privileged {
     /// This process may do it itself.
     own: bool,
     work: Work,
@@ -110,7 +112,7 @@ pub struct Hands {
     missing: Mutex<Option<String>>,
 }
 
-impl Hands {
+impl Privileged {
     /// This process' own, or a helper's where the process may not change the network.
     pub fn new(helpers: Option<Box<dyn Helpers>>) -> Self {
         let own = tools::is_privileged();
@@ -164,11 +166,15 @@ impl Hands {
     }
 
     /// The original destination of a redirected datagram.
-    pub(super) async fn meant_by(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
+    pub(super) async fn original_destination(
+        &self,
+        client: SocketAddrV4,
+        redirected_to: SocketAddrV4,
+    ) -> io::Result<SocketAddr> {
         if self.own {
-            return self.work.meant_by(client, redirected_to);
+            return self.work.original_destination(client, redirected_to);
         }
-        let answer = self.carry_out(Order::Meant { client, redirected_to }).await?;
+        let answer = self.carry_out(Order::OriginalDestination { client, redirected_to }).await?;
         answer.parse().map_err(io::Error::other)
     }
 }
@@ -191,8 +197,8 @@ impl Helper {
     async fn start(helpers: &dyn Helpers) -> Result<Self, String> {
         let starting = async {
             let mut stream = BufStream::new(helpers.start().await?.compat());
-            let place: Option<Place> = receive(&mut stream).await.map_err(|error| error.to_string())?;
-            place.ok_or("it ended at once")?.check(&Place::here())?;
+            let environment: Option<Environment> = receive(&mut stream).await.map_err(|error| error.to_string())?;
+            environment.ok_or("it ended at once")?.check(&Environment::here())?;
             Ok::<_, String>(stream)
         };
         let late = |_| format!("it was not there after {} seconds", START_WAIT.as_secs());
@@ -225,13 +231,13 @@ async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc
     }
     if stream.shutdown().await.is_ok() {
         // Nothing more is said: this is its end.
-        let _ = receive::<Place>(&mut stream).await;
+        let _ = receive::<Environment>(&mut stream).await;
     }
 }
 
 /// A process's machine, network namespace and privilege. A helper sends this first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Place {
+struct Environment {
     /// The boot of the kernel.
     boot: String,
     /// The network namespace.
@@ -239,7 +245,7 @@ struct Place {
     privileged: bool,
 }
 
-impl Place {
+impl Environment {
     fn here() -> Self {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default().to_string_lossy().into_owned();
@@ -263,7 +269,7 @@ impl Place {
 pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut input = BufReader::new(input);
     let mut terminated = signal(SignalKind::terminate())?;
-    send(&mut output, &Place::here()).await?;
+    send(&mut output, &Environment::here()).await?;
     let (work, mut made) = (Work::default(), Made::default());
     let ended = loop {
         let order = tokio::select! {
@@ -303,9 +309,9 @@ impl Made {
         match order {
             Order::Apply(_) => self.table = true,
             Order::Remove => self.table = false,
-            Order::Lead(range) => _ = self.routes.insert(*range),
-            Order::Leave(range) => _ = self.routes.remove(range),
-            Order::List | Order::Meant { .. } => {}
+            Order::AddRoute(range) => _ = self.routes.insert(*range),
+            Order::RemoveRoute(range) => _ = self.routes.remove(range),
+            Order::List | Order::OriginalDestination { .. } => {}
         }
     }
 
@@ -329,7 +335,7 @@ impl Made {
 
     /// Takes it away, whichever process has the host's network.
     async fn take_away(self, work: &Work) {
-        for order in self.routes.into_iter().map(Order::Leave).chain(self.table.then_some(Order::Remove)) {
+        for order in self.routes.into_iter().map(Order::RemoveRoute).chain(self.table.then_some(Order::Remove)) {
             if let Err(error) = work.carry_out(order).await {
                 tracing::debug!(%error, "something of the host's network stays");
             }
@@ -376,28 +382,28 @@ mod tests {
         }
     }
 
-    fn unprivileged(helpers: Option<Box<dyn Helpers>>) -> Hands {
-        Hands { own: false, missing: Mutex::new(Some(no_privilege())), ..Hands::new(helpers) }
+    fn unprivileged(helpers: Option<Box<dyn Helpers>>) -> Privileged {
+        Privileged { own: false, missing: Mutex::new(Some(no_privilege())), ..Privileged::new(helpers) }
     }
 
-    fn place(network: &str, privileged: bool) -> Place {
-        Place { boot: "boot".into(), network: network.into(), privileged }
+    fn environment(network: &str, privileged: bool) -> Environment {
+        Environment { boot: "boot".into(), network: network.into(), privileged }
     }
 
     #[test]
     fn a_helper_is_of_use_where_it_has_the_same_network_and_may_change_it() {
-        let own = place("net:[1]", false);
-        assert_eq!(place("net:[1]", true).check(&own), Ok(()));
-        assert!(place("net:[2]", true).check(&own).unwrap_err().contains("not this process' own"));
-        assert!(place("net:[1]", false).check(&own).unwrap_err().contains("no privileges"));
+        let own = environment("net:[1]", false);
+        assert_eq!(environment("net:[1]", true).check(&own), Ok(()));
+        assert!(environment("net:[2]", true).check(&own).unwrap_err().contains("not this process' own"));
+        assert!(environment("net:[1]", false).check(&own).unwrap_err().contains("no privileges"));
     }
 
     #[tokio::test]
     async fn without_root_and_without_helpers_the_reason_is_said() {
-        let hands = unprivileged(None);
-        assert_eq!(hands.ready().await, Err(no_privilege()));
-        assert_eq!(hands.missing(), Some(no_privilege()));
-        let error = hands.carry_out(Order::List).await.unwrap_err();
+        let privileged = unprivileged(None);
+        assert_eq!(privileged.ready().await, Err(no_privilege()));
+        assert_eq!(privileged.missing(), Some(no_privilege()));
+        let error = privileged.carry_out(Order::List).await.unwrap_err();
         assert!(error.to_string().contains("has ended"), "{error}");
     }
 
@@ -407,13 +413,13 @@ mod tests {
         let (input, output) = tokio::io::split(theirs);
         let helping = tokio::spawn(help(input, output));
         let mut stream = BufStream::new(ours);
-        assert_eq!(receive::<Place>(&mut stream).await.unwrap(), Some(Place::here()));
+        assert_eq!(receive::<Environment>(&mut stream).await.unwrap(), Some(Environment::here()));
         let (orders, asked) = mpsc::channel(1);
         let asking = tokio::spawn(ask(stream, asked));
         let (client, redirected_to) = ("192.0.2.1:1".parse().unwrap(), "192.0.2.2:2".parse().unwrap());
         for _ in 0..2 {
             let (answer, answered) = oneshot::channel();
-            orders.send((Order::Meant { client, redirected_to }, answer)).await.unwrap();
+            orders.send((Order::OriginalDestination { client, redirected_to }, answer)).await.unwrap();
             assert!(answered.await.unwrap().is_err(), "nobody redirected such a datagram");
         }
         drop(orders);
@@ -423,21 +429,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_helper_is_started_once_and_again_after_its_end() {
-        let hands = unprivileged(Some(Box::new(InTask)));
-        let ready = hands.ready().await;
+        let privileged = unprivileged(Some(Box::new(InTask)));
+        let ready = privileged.ready().await;
         if !tools::is_privileged() {
             assert!(ready.unwrap_err().contains("no privileges"));
             return;
         }
-        assert_eq!((ready, hands.missing()), (Ok(()), None));
-        let orders = hands.helper.lock().await.as_ref().unwrap().orders.clone();
-        hands.ready().await.unwrap();
-        assert!(hands.helper.lock().await.as_ref().unwrap().orders.same_channel(&orders));
+        assert_eq!((ready, privileged.missing()), (Ok(()), None));
+        let orders = privileged.helper.lock().await.as_ref().unwrap().orders.clone();
+        privileged.ready().await.unwrap();
+        assert!(privileged.helper.lock().await.as_ref().unwrap().orders.same_channel(&orders));
         drop(orders);
-        hands.rest().await;
-        assert!(hands.helper.lock().await.is_none());
-        hands.ready().await.unwrap();
-        assert!(hands.helper.lock().await.is_some());
+        privileged.rest().await;
+        assert!(privileged.helper.lock().await.is_none());
+        privileged.ready().await.unwrap();
+        assert!(privileged.helper.lock().await.is_some());
     }
 
     #[test]
@@ -445,9 +451,9 @@ mod tests {
         let range = Range::parse("10.42.0.0/16").unwrap();
         let mut made = Made::default();
         made.follow(&Order::Apply("table".into()));
-        made.follow(&Order::Lead(range));
+        made.follow(&Order::AddRoute(range));
         assert_eq!(made, Made { table: true, routes: BTreeSet::from([range]) });
-        made.follow(&Order::Leave(range));
+        made.follow(&Order::RemoveRoute(range));
         made.follow(&Order::Remove);
         assert_eq!(made, Made::default());
     }
@@ -456,7 +462,7 @@ mod tests {
     async fn a_message_that_is_cut_short_is_an_error() {
         let mut whole = &b"{\"Lead\":{\"network\":\"10.42.0.0\",\"prefix\":16}}\n"[..];
         let range = Range::parse("10.42.0.0/16").unwrap();
-        assert_eq!(receive(&mut whole).await.unwrap(), Some(Order::Lead(range)));
+        assert_eq!(receive(&mut whole).await.unwrap(), Some(Order::AddRoute(range)));
         assert_eq!(receive::<Order>(&mut whole).await.unwrap(), None);
         assert!(receive::<Order>(&mut &b"\"List\""[..]).await.is_err());
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// A named set of integers that owners hold exclusively: service addresses, node ports, pod ranges of nodes. Values are
-/// `low..=high`; a pool comes into being with its first settlement. Each settlement states the range, and values
+/// `low..=high`; a pool comes into being with its first deferred operation. Each deferred operation states the range, and values
 /// outside a narrowed range stay held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
@@ -40,9 +40,9 @@ pub enum Render {
     Ipv4Range(u8),
 }
 
-/// A decision made at apply.
+/// An operation that the store executes when it applies a transaction, because its result depends on the log's order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Settlement {
+pub enum DeferredOp {
     /// The object (mostly a Namespace) is there and not being deleted, before the transaction's own writes.
     NotTerminating(ObjectKey),
     /// Takes a value of a pool for an owner and writes it into one of the transaction's objects.
@@ -102,7 +102,7 @@ impl Render {
     }
 }
 
-/// A body after a [`Settlement::Charge`]; `None` where it has no room for the amounts.
+/// A body after a [`DeferredOp::Charge`]; `None` where it has no room for the amounts.
 pub(crate) fn charged(body: &[u8], amounts: &[(String, String)]) -> Option<Value> {
     let mut object: Value = serde_json::from_slice(body).ok()?;
     let status = object.get_mut("status")?;
