@@ -260,6 +260,6 @@ fn what_is_not_running_is_said_in_a_line() {
     fs::create_dir(home.path().join("precious")).expect("a folder is made");
     assert_eq!(
         refused(&["down", "--data-dir", "precious", "--delete-data", "--yes"]),
-        "error: precious is not deleted: it is no data directory of a cluster\n"
+        "error: precious is not deleted: it is not a cluster's data directory\n"
     );
 }

@@ -57,7 +57,7 @@ struct Survivor {
 /// When the directory is in use, is not a cluster's, or cannot be read or written. A failure loses nothing, and you can try again.
 pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error> {
     if !directory.join(MARK).exists() {
-        let message = format!("{} is no data directory of a cluster", directory.display());
+        let message = format!("{} is not a cluster's data directory", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     let whole = DataDirectory::open(directory, None)?;

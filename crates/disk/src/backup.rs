@@ -193,7 +193,7 @@ impl BackupHead {
     /// The head of a file, its bytes, and the rest of the file.
     fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), Damage> {
         let bounded = &file[..file.len().min(HEAD_BYTES_MAX)];
-        let mut input = bounded.strip_prefix(MAGIC).ok_or("it is no backup of a cluster")?;
+        let mut input = bounded.strip_prefix(MAGIC).ok_or("it is not a backup of a cluster")?;
         let format: u8 = wire::take(&mut input)?;
         if format != Self::FORMAT {
             let age = if format > Self::FORMAT { "a newer" } else { "an unreleased" };
@@ -285,7 +285,7 @@ fn open_contents(head: &[u8], mut rest: &[u8], sealer: &Sealer) -> Result<Backup
         let (length, after) = after.split_first_chunk().ok_or(Unreadable::Truncated(number))?;
         let length = u32::from_be_bytes(*length) as usize;
         if length > PIECE_BYTES + PIECE_OVERHEAD {
-            return Err(Damage::from(format!("piece {number} is said to have {length} bytes")).into());
+            return Err(Damage::from(format!("piece {number} has the invalid length {length}")).into());
         }
         let (sealed, after) = after.split_at_checked(length).ok_or(Unreadable::Truncated(number))?;
         let last = *flag == 1;

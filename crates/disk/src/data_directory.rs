@@ -31,7 +31,7 @@ const LOG: &str = "raft.log";
 /// How many random bytes the name of a key file has.
 const KEY_NAME_BYTES: usize = 8;
 
-/// Whether a directory was a cluster's before.
+/// Whether a data directory is new, or has held a cluster before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Life {
     /// It gets its keys in this start, or did not get so far in the one before.
@@ -103,12 +103,12 @@ impl DataDirectory {
         if members == 1 { self.clone() } else { self.folder(&format!("member-{}", id.0)) }
     }
 
-    /// Whether it was a cluster's before.
+    /// Whether the directory is new, or has held a cluster before.
     pub fn life(&self) -> Life {
         if self.files.is_there(&self.path.join(MARK)) { Life::Known } else { Life::New }
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -153,7 +153,7 @@ impl DataDirectory {
         durable::replace(&*self.files, &path, text).map_err(|source| Error::file("write", &path, source))
     }
 
-    /// The text of a sealed file that a cluster has from its first moment: made in a new directory, and missed in any other.
+    /// The text of a sealed file that every cluster has. A new directory creates the file, and in any other its absence is an error.
     pub fn kept_from_birth<E: From<Error>>(
         &self,
         file: &str,
@@ -172,7 +172,8 @@ impl DataDirectory {
     /// The text of a sealed file; made when there is none.
     pub fn kept<E: From<Error>>(&self, file: &str, make: impl FnOnce() -> Result<String, E>) -> Result<String, E> {
         if let Some(bytes) = self.read(file).map_err(|error| error.advise(Remedy::PutBack))? {
-            let damaged = |_| Error::new(ErrorKind::Corrupt, format!("{} is no text", self.path.join(file).display()));
+            let damaged =
+                |_| Error::new(ErrorKind::Corrupt, format!("{} is not UTF-8", self.path.join(file).display()));
             return String::from_utf8(bytes).map_err(|why| damaged(why).advise(Remedy::PutBack).into());
         }
         let new = make()?;
@@ -237,7 +238,7 @@ mod tests {
         let (data, keys) = (folder.path().join("data"), folder.path().join("keys"));
         let directory = DataDirectory::open(&data, Some(&keys)).unwrap();
         let error = delete_data(&data).unwrap_err();
-        assert!(error.to_string().ends_with("it is no data directory of a cluster"), "{error}");
+        assert!(error.to_string().ends_with("it is not a cluster's data directory"), "{error}");
         directory.write(MARK, b"secret").unwrap();
         delete_data(&data).unwrap();
         assert!(!data.exists());

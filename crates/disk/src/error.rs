@@ -55,7 +55,7 @@ impl Error {
         self.kind
     }
 
-    /// The kind, the line and the cause, for an error of the driver that takes this one's place.
+    /// The kind, the message and the cause, from which the driver builds its own error.
     pub fn into_parts(self) -> (ErrorKind, String, Option<Source>) {
         (self.kind, self.message, self.source)
     }

@@ -79,7 +79,7 @@ impl Sealer {
         match keys {
             Some(keys) if !keys.is_empty() => Ok(Self { path: path.to_owned(), keys }),
             _ => {
-                Err(Error::new(ErrorKind::Corrupt, format!("{} is no key file", path.display()))
+                Err(Error::new(ErrorKind::Corrupt, format!("{} is not a key file", path.display()))
                     .advise(Remedy::PutBack))
             }
         }
@@ -258,7 +258,7 @@ mod tests {
         for text in ["", "no key\n", "# only a comment\n"] {
             fs::write(&path, text).unwrap();
             let foreign = Sealer::open_file(&Machine, &path, true).unwrap_err();
-            assert_eq!(foreign.to_string(), format!("{} is no key file", path.display()));
+            assert_eq!(foreign.to_string(), format!("{} is not a key file", path.display()));
         }
     }
 

@@ -83,7 +83,7 @@ pub struct Wal {
     threads: [JoinHandle<()>; 2],
 }
 
-/// The snapshots of a log, as other members get and give them.
+/// Reads and writes a log's snapshots for transfers between members.
 #[derive(Debug)]
 pub struct Snapshots {
     pub(crate) directory: DataDirectory,
@@ -148,12 +148,12 @@ impl Wal {
         Ok(Self { directory, batches, snapshots, threads: [writer, saver] })
     }
 
-    /// Hands over a batch. After [`Event::Failed`] it is dropped, and the driver hears of it no more.
+    /// Queues a batch. After [`Event::Failed`] it is dropped, and the driver hears of it no more.
     pub fn write(&self, id: PersistId, batch: WalBatch) {
         let _ = self.batches.send((id, batch));
     }
 
-    /// Hands over a state.
+    /// Queues a snapshot to be saved.
     pub fn save(&self, saving: Saving) {
         let _ = self.snapshots.send(saving);
     }
@@ -189,7 +189,7 @@ fn thread(
     started.map_err(|source| Error::new(ErrorKind::Unusable, format!("cannot start the thread {name}")).because(source))
 }
 
-/// Takes the log's file, which one process at a time may do.
+/// Locks the log's file against other processes.
 ///
 /// # Errors
 ///

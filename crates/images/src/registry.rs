@@ -36,7 +36,7 @@ const USER_AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 /// The settings of every registry that has none of its own.
 const ANY: &str = "*";
 
-/// The registries that are reached otherwise than by HTTPS under their own name. `localhost` and loopback addresses are spoken to by HTTP, as
+/// The registries with mirrors or special settings. `localhost` and loopback addresses are spoken to by HTTP, as
 /// Docker does, unless something is said of them here.
 #[derive(Clone, Debug, Default)]
 pub struct Registries {
@@ -55,7 +55,7 @@ pub struct Mirror {
     pub rewrite: Vec<(Regex, String)>,
 }
 
-/// One place to ask.
+/// A server that a pull tries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// Whether by plain HTTP.
@@ -64,7 +64,7 @@ pub struct Endpoint {
     pub host: String,
 }
 
-/// How to speak to a host.
+/// The connection settings of a registry's host.
 #[derive(Clone, Default)]
 pub struct HostSettings {
     /// The login to use if the pod has none.

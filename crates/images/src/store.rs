@@ -220,7 +220,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Takes a name out, and the contents with the last name.
+    /// Removes a name, and the contents if no other name has them.
     fn unpoint(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
         let mut index = inner.index.clone();
         let Some(removed) = index.remove(key) else { return Ok(None) };
@@ -235,7 +235,7 @@ impl ImageStore {
         self.lock().index.values().cloned().collect()
     }
 
-    /// Takes a name out, and the contents with the last name. `false`: there is no such name.
+    /// Removes a name, and the contents if no other name has them. `false`: there is no such name.
     pub fn remove(&self, name: &str) -> Result<bool, Error> {
         let key = canonical_image_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
         Ok(self.unpoint(&mut self.lock(), &key)?.is_some())

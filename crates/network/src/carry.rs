@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 const FIRST: usize = 8 << 10;
 const MOST: usize = 64 << 10;
 
-/// Carries both ways until both have ended; each way ends by itself.
+/// Copies in both directions until both have ended. Each direction closes independently.
 ///
 /// # Errors
 ///

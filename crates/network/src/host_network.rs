@@ -54,7 +54,7 @@ const CONDITION: &str = "coracle.dev/HostNetwork";
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Refusal(&'static str, String);
 
-/// Holds the host's network until the member stops. Where it cannot be had, a condition of the node says why, and it is tried again.
+/// Routes the host's network until the member stops. On failure it reports a node condition and retries.
 pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let unenforced = Unenforced::new(&plane);

@@ -39,7 +39,7 @@ const COMPONENT: &str = "ingress-controller";
 /// When a socket that could not be had is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// Where Ingresses are served; without an address that protocol is not.
+/// The listening addresses of Ingresses. A protocol without an address is not served.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IngressOptions {
     /// For HTTP.

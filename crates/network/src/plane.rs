@@ -62,7 +62,7 @@ impl DataPlane {
     }
 }
 
-/// The ways to pods: through the runtimes of this process, and through other members.
+/// Reaches pods through the runtimes of this process, and through other members.
 pub trait Pods: Debug + Send + Sync {
     /// The runtime of a node of this process.
     fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>>;
@@ -83,7 +83,7 @@ pub trait Pods: Debug + Send + Sync {
     fn dial(&self, to: &PodPort) -> Option<Connecting>;
 }
 
-/// An answer of the API server that is on its way.
+/// A pending response of the API server.
 pub type Responding = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// The API server of a member, and the services that its clients need.

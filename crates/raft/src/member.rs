@@ -163,7 +163,7 @@ impl Member {
         self.memberships.back().map(|(_, membership)| membership).expect("the last is never removed")
     }
 
-    /// How this member stands, and its peers while it leads.
+    /// The member's Raft status, with the progress of its peers while it leads.
     pub fn status(&self) -> Status {
         status::status(self.config.id, &self.node, self.membership())
     }
@@ -186,7 +186,7 @@ impl Member {
         }
     }
 
-    /// One step.
+    /// Handles one input, and returns the outputs that the driver must execute.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         if !std::mem::replace(&mut self.begun, true) {
             self.collect();

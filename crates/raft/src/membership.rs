@@ -137,7 +137,7 @@ impl MembershipChange {
     }
 }
 
-/// Why a change is not begun.
+/// Why a membership change is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeRefused {

@@ -22,7 +22,7 @@ pub enum Role {
     Outside,
 }
 
-/// How a member stands.
+/// A member's Raft status: its role, its term and the progress of its log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Which member.

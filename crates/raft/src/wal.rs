@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::Membership;
 use crate::membership::Step;
 
-/// The number of a batch; one more at each, and a number that is durable means all before it are.
+/// The sequence number of a batch. When a batch is durable, so are all earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PersistId(pub u64);
 
@@ -44,7 +44,7 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// Where a snapshot stands in the log.
+/// The index and term of a snapshot's last entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMark {
     /// The index of the last entry that is in it.

@@ -194,7 +194,7 @@ pub(crate) async fn make_for_group(
     mode: &str,
 ) -> Result<(), String> {
     let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
-        return Err(format!("{} is no folder of a volume", folder.display()));
+        return Err(format!("{} is not a volume's folder", folder.display()));
     };
     #[cfg(target_os = "linux")]
     let user = nix::unistd::geteuid().as_raw();

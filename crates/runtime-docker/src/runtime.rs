@@ -98,7 +98,7 @@ impl DockerRuntime {
         &self.shared.state_dir
     }
 
-    /// Waits until the Engine was looked for: whether it can be used, or the sentence that says why not.
+    /// Waits for the first health check of Docker Engine. The error says why it is unusable.
     pub async fn health(&self) -> Result<(), String> {
         // The sender is with the threads, which are there as long as this is.
         let _ = self.looked.clone().wait_for(|looked| *looked).await;
@@ -120,7 +120,7 @@ impl DockerRuntime {
         })
     }
 
-    /// The images of the Engine's store, but for that of sandboxes.
+    /// The images of Docker Engine, except the sandbox's image.
     ///
     /// # Errors
     ///

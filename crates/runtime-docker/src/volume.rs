@@ -484,13 +484,17 @@ fn same_path(one: &str, other: &str) -> bool {
 /// A name that is one part of a path.
 pub(crate) fn one_component(name: &str) -> Result<&Path, String> {
     let path = relative(name)?;
-    if path.components().count() == 1 { Ok(path) } else { Err(format!("{name:?} is no name")) }
+    if path.components().count() == 1 { Ok(path) } else { Err(format!("{name:?} is not a valid name")) }
 }
 
 /// A path without a root and without `..`.
 fn relative(path: &str) -> Result<&Path, String> {
     let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-    if inside && !path.is_empty() { Ok(Path::new(path)) } else { Err(format!("{path:?} is no path inside a volume")) }
+    if inside && !path.is_empty() {
+        Ok(Path::new(path))
+    } else {
+        Err(format!("{path:?} is not a path inside a volume"))
+    }
 }
 
 #[cfg(test)]

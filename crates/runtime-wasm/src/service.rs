@@ -273,7 +273,7 @@ impl Service {
     /// Answers one request with an instance that answers others, too.
     async fn respond_among_others(self: &Arc<Self>, mut request: Request<Asked>) -> Response<WasiBody> {
         if !name_host(&mut request) {
-            return plain(StatusCode::BAD_REQUEST, "the request's host is none\n");
+            return plain(StatusCode::BAD_REQUEST, "invalid Host header\n");
         }
         let is_head = request.method() == http::Method::HEAD;
         let outcome = Outcome::of(self, &request);

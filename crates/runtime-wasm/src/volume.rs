@@ -286,7 +286,7 @@ fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
 /// The mount point of a file. As under a kubelet it is an empty file, so that a listing shows it. A read-only volume gets none.
 fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Location> {
     let (parent, name) =
-        path.parent().zip(path.file_name()).ok_or_else(|| io::Error::other("it is no path of a file"))?;
+        path.parent().zip(path.file_name()).ok_or_else(|| io::Error::other("it is not a file's path"))?;
     let own = root.preopen().folder.host;
     let is_in_root = mounts.innermost(parent).is_some_and(|(above, _)| above.folder.host == own);
     let in_root = || root.folder(&parent.to_string_lossy()).map(Folder::from).map_err(io::Error::other);
@@ -431,13 +431,17 @@ fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), St
 /// A name that is one part of a path.
 pub(crate) fn one_component(name: &str) -> Result<&Path, String> {
     let path = relative(name)?;
-    if path.components().count() == 1 { Ok(path) } else { Err(format!("{name:?} is no name")) }
+    if path.components().count() == 1 { Ok(path) } else { Err(format!("{name:?} is not a valid name")) }
 }
 
 /// A path without a root and without `..`.
 fn relative(path: &str) -> Result<&Path, String> {
     let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-    if inside && !path.is_empty() { Ok(Path::new(path)) } else { Err(format!("{path:?} is no path inside a volume")) }
+    if inside && !path.is_empty() {
+        Ok(Path::new(path))
+    } else {
+        Err(format!("{path:?} is not a path inside a volume"))
+    }
 }
 
 #[cfg(test)]

@@ -102,7 +102,7 @@ impl ImageInfo {
     }
 }
 
-/// Why an image cannot be had.
+/// Why a pull failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImageError {
     /// The name is no image reference: `InvalidImageName`.
@@ -146,7 +146,7 @@ pub struct StoredImage {
     pub size: u64,
 }
 
-/// The room where a node's images lie.
+/// The capacity and free space of the file system that holds a node's images.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskUse {
     /// The size of the file system, in bytes.

@@ -186,7 +186,7 @@ pub enum ContainerError {
 }
 
 impl ContainerError {
-    /// The sentence.
+    /// The error's message.
     pub fn message(&self) -> &str {
         match self {
             Self::Create(message) | Self::Run(message) => message,
@@ -405,7 +405,7 @@ pub enum RuntimeEvent {
 /// A two-way stream of bytes on bounded queues, of no particular async runtime.
 pub type ByteStream = Pin<Box<dyn Duplex>>;
 
-/// Reads and writes.
+/// A stream that can be read and written.
 pub trait Duplex: futures_io::AsyncRead + futures_io::AsyncWrite + Send {}
 
 impl<T: futures_io::AsyncRead + futures_io::AsyncWrite + Send> Duplex for T {}

@@ -197,7 +197,7 @@ pub enum Propagation {
     Bidirectional,
 }
 
-/// With which rights a container's processes run. A guest of WebAssembly has none of them, so nothing of this concerns it.
+/// The security context of a container's processes. It does not apply to WebAssembly guests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Security {
     /// `runAsUser`; `None`: the image's.
@@ -368,7 +368,7 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// A container of this image that runs its entry point, with nothing else said.
+    /// A container that runs this image's entry point, with defaults for everything else.
     pub fn new(id: ContainerId, image: impl Into<String>) -> Self {
         Self {
             id,

@@ -96,7 +96,7 @@ impl Store {
         View::new(self.root.clone(), self.time, self.window.clone(), self.cache.clone())
     }
 
-    /// Raises the revision and forgets the past. A restored cluster does so by 1,000,000,000. A client that saw later
+    /// Raises the revision and empties the watch window. A restored cluster does so by 1,000,000,000. A client that saw later
     /// revisions then lists again instead of seeing time go back.
     pub fn bump(&mut self, by: u64) {
         let mut root = Root::clone(&self.root);

@@ -299,7 +299,7 @@ impl Guests {
 }
 
 fn text_of(path: std::path::PathBuf) -> Result<String, String> {
-    path.into_os_string().into_string().map_err(|path| format!("{} is no text", path.display()))
+    path.into_os_string().into_string().map_err(|path| format!("{} is not UTF-8", path.display()))
 }
 
 /// Forwards a port's clients to its guest until the port closes.

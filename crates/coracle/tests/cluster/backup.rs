@@ -194,7 +194,7 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
         recover(folder.path(), None).unwrap();
     }
     let nothing = recover(&folder.path().join("elsewhere"), None).unwrap_err();
-    assert!(nothing.to_string().ends_with("is no data directory of a cluster"), "{nothing}");
+    assert!(nothing.to_string().ends_with("is not a cluster's data directory"), "{nothing}");
 }
 
 #[tokio::test]

@@ -127,6 +127,6 @@ fn a_file_of_another_kind_or_of_a_newer_version_is_said_to_be_so() {
     file[MAGIC.len()] = 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();
     assert_eq!(error, "it was saved by an unreleased version of Coracle (format 1)");
-    assert_eq!(opened(b"PK\x03\x04", &BackupKey::Found).unwrap_err(), "it is no backup of a cluster");
-    assert_eq!(opened(b"", &BackupKey::Found).unwrap_err(), "it is no backup of a cluster");
+    assert_eq!(opened(b"PK\x03\x04", &BackupKey::Found).unwrap_err(), "it is not a backup of a cluster");
+    assert_eq!(opened(b"", &BackupKey::Found).unwrap_err(), "it is not a backup of a cluster");
 }

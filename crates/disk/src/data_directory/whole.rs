@@ -79,7 +79,7 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
 
 pub(crate) fn rotate_keys_on(files: Arc<dyn Files>, directory: &Path) -> Result<(), Error> {
     if !files.is_there(&directory.join(MARK)) {
-        let message = format!("{} is no data directory of a cluster", directory.display());
+        let message = format!("{} is not a cluster's data directory", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     let mut directory = DataDirectory::open_on(Arc::clone(&files), directory, None)?;
@@ -148,7 +148,7 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 
 pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     if !files.is_there(&directory.join(MARK)) {
-        let message = format!("{} is not deleted: it is no data directory of a cluster", directory.display());
+        let message = format!("{} is not deleted: it is not a cluster's data directory", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     let _locks = lock_members_on(files, directory)?;

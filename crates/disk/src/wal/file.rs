@@ -110,7 +110,7 @@ impl LogLock {
     }
 }
 
-/// The file, which one process at a time has.
+/// The log's file, locked against other processes.
 #[derive(Debug)]
 pub struct LogFile {
     files: Arc<dyn Files>,

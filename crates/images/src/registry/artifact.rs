@@ -173,7 +173,7 @@ pub(super) fn entry(config: &[u8], marked: bool) -> Result<(ImageConfig, String)
     let has_extension = std::path::Path::new(&program).extension().is_some_and(|e| e.eq_ignore_ascii_case("wasm"));
     if !has_extension {
         return Err(refuse(format!(
-            "it is an image for {os}/{architecture} whose entry point {program:?} is no .wasm file"
+            "it is an image for {os}/{architecture} whose entry point {program:?} is not a .wasm file"
         )));
     }
     Ok((image, program))
@@ -237,7 +237,7 @@ mod tests {
         let (image, file) = entry(config.to_string().as_bytes(), false).unwrap();
         assert_eq!((file.as_str(), image.cmd.as_slice()), ("/app.wasm", ["--port=1".to_owned()].as_slice()));
         let shell = json!({"os": "wasip1", "architecture": "wasm", "config": {"Cmd": ["/bin/sh"]}}).to_string();
-        assert!(entry(shell.as_bytes(), false).unwrap_err().why.contains("is no .wasm file"));
+        assert!(entry(shell.as_bytes(), false).unwrap_err().why.contains("is not a .wasm file"));
     }
 
     #[test]

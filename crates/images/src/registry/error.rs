@@ -14,7 +14,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// The sentence.
+    /// The error's message.
     pub(super) fn why(self) -> String {
         let (Self::Denied(why) | Self::Missing(why) | Self::Broken(why)) = self;
         why

@@ -79,7 +79,7 @@ impl Fetcher {
         Self { registries, dir, permits: Semaphore::new(PULLS_MAX), contents: Mutex::default() }
     }
 
-    /// Brings the image that its name leads to now into the store. It asks the registry as each of the users in turn, and last anonymously.
+    /// Resolves the image's name at the registry, and pulls the image into the store. It asks the registry as each of the users in turn, and last anonymously.
     ///
     /// # Errors
     ///

@@ -39,7 +39,7 @@ pub(super) fn is_reachable(address: IpAddr) -> bool {
     !address.is_loopback() && !is_of_link && !METADATA.contains(&address)
 }
 
-/// Opens a way for datagrams that a guest sends from a port of its pod. Each datagram has its length in two bytes before it.
+/// Opens a stream for the datagrams that a guest sends from a port of its pod. Each datagram has its length in two bytes before it.
 ///
 /// # Errors
 ///

@@ -136,7 +136,8 @@ async fn serve_one(plane: &DataPlane, stream: &mut (impl AsyncRead + AsyncWrite 
     }
     let mut packet = vec![0; length];
     stream.read_exact(&mut packet).await?;
-    let reply = answer(plane, &packet, Transport::Tcp).await.ok_or_else(|| invalid("that is no question"))?;
+    let reply =
+        answer(plane, &packet, Transport::Tcp).await.ok_or_else(|| invalid("the message is not a DNS query"))?;
     let length = u16::try_from(reply.len()).map_err(|_| invalid("the answer is too long"))?;
     let mut framed = Vec::with_capacity(reply.len() + 2);
     framed.extend_from_slice(&length.to_be_bytes());

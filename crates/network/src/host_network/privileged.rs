@@ -91,7 +91,7 @@ impl Work {
     }
 }
 
-/// A helper that is being started, or why there is none.
+/// Resolves to a helper's input and output, or to an error message.
 pub type Starting = Pin<Box<dyn Future<Output = Result<ByteStream, String>> + Send>>;
 
 /// Starts helpers: processes in the host's network that may change it, and call [`help`].
@@ -113,7 +113,7 @@ pub struct Privileged {
 }
 
 impl Privileged {
-    /// This process' own, or a helper's where the process may not change the network.
+    /// Uses this process if it has the privilege, and otherwise a helper.
     pub fn new(helpers: Option<Box<dyn Helpers>>) -> Self {
         let own = tools::is_privileged();
         let missing = Mutex::new((!own).then(no_privilege));
@@ -201,7 +201,7 @@ impl Helper {
             environment.ok_or("it ended at once")?.check(&Environment::here())?;
             Ok::<_, String>(stream)
         };
-        let late = |_| format!("it was not there after {} seconds", START_WAIT.as_secs());
+        let late = |_| format!("it did not start within {} seconds", START_WAIT.as_secs());
         let stream = timeout(START_WAIT, starting).await.map_err(late)??;
         let (orders, asked) = mpsc::channel(ORDERS_MAX);
         Ok(Self { orders, ended: tokio::spawn(ask(stream, asked)) })

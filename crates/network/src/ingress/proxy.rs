@@ -114,7 +114,7 @@ fn host_of(request: &Request<Body>) -> Option<String> {
 
 fn service_port(plane: &DataPlane, target: &Target, client: IpAddr) -> Result<ServicePort, Refusal> {
     let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
-    let service = target.service.clone().ok_or_else(|| unavailable("the backend is no Service".into()))?;
+    let service = target.service.clone().ok_or_else(|| unavailable("the backend is not a Service".into()))?;
     let view = plane.view();
     if view.object(&service).is_none() {
         return Err(unavailable(format!("there is no Service {:?}", service.name)));
@@ -142,7 +142,7 @@ fn forwarded(
     for name in ["forwarded", "x-forwarded-server"] {
         headers.remove(name);
     }
-    let bad = |_| (StatusCode::BAD_REQUEST, "the host is none".to_owned());
+    let bad = |_| (StatusCode::BAD_REQUEST, "invalid Host header".to_owned());
     let value = |text: &str| HeaderValue::from_str(text).map_err(bad);
     headers.insert("x-forwarded-for", value(&client.address.to_string())?);
     headers.insert("x-real-ip", value(&client.address.to_string())?);

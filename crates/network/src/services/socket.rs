@@ -19,7 +19,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// To be called in the async runtime that accepted the connection.
+    /// Wraps an accepted connection. Call it on the async runtime that accepted it.
     pub fn new(stream: TcpStream) -> Self {
         Self { stream: Some(stream.compat()), home: Handle::current().id() }
     }

@@ -254,7 +254,7 @@ pub fn asked_host(parts: &Parts) -> Option<&str> {
     parts.uri.authority().map(http::uri::Authority::as_str).or_else(named)
 }
 
-/// The protocol that the connection is to become, where one is asked for.
+/// The protocol that the request's `Upgrade` header asks for, if any.
 pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
     let connection = headers.get(header::CONNECTION)?.to_str().ok()?;
     let asks = connection.split(',').any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
@@ -297,7 +297,7 @@ pub(crate) fn request(
     if let Ok(uri) = HeaderValue::from_str(parts.uri.path()) {
         headers.insert("x-forwarded-uri", uri);
     }
-    let host = HeaderValue::from_str(host).map_err(|_| Status::bad_request("the name is no host name"))?;
+    let host = HeaderValue::from_str(host).map_err(|_| Status::bad_request("the name is not a valid host name"))?;
     headers.insert(header::HOST, host);
     match protocol {
         Some(protocol) => {

@@ -36,7 +36,7 @@ pub(super) type Outgoing = mpsc::Sender<Bytes>;
 /// Pieces from the client.
 pub(super) type Incoming = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
-/// Agrees with a client on the first of these protocols that it speaks; empty when it names none.
+/// Negotiates the first of these protocols that the client offers; empty if it offers none.
 ///
 /// # Errors
 ///
@@ -62,7 +62,7 @@ fn bounded(websocket: WebSocketUpgrade) -> WebSocketUpgrade {
     websocket.max_message_size(MESSAGE_MAX).max_frame_size(MESSAGE_MAX)
 }
 
-/// Tells a client messages over a WebSocket, in which it says nothing itself. The WebSocket is closed after the last message, and when the
+/// Sends messages over a WebSocket on which the client only reads. The WebSocket is closed after the last message, and when the
 /// client takes nothing for `stall`. The place is dropped with it.
 pub fn tell(
     websocket: WebSocketUpgrade,

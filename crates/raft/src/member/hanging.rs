@@ -12,7 +12,7 @@ use super::{Member, MemberId, Output};
 const DISK_WAIT: Duration = Duration::from_secs(3);
 
 impl Member {
-    /// From when on the disk counts as hanging, unless it ends a write before; `None` while it owes nothing.
+    /// The time at which the disk counts as hanging, unless a write completes first; `None` while no write is pending.
     pub fn hangs_from(&self) -> Option<Instant> {
         self.awaited.map(|(_, since)| since + DISK_WAIT)
     }

@@ -56,7 +56,7 @@ impl Config {
         Self { voters: Vec::new(), ..Self::single(id) }
     }
 
-    /// The same with the timings of a wired network, on which half a second without a leader is long.
+    /// Uses the shorter timings of a wired network, where an election takes less than half a second.
     #[must_use]
     pub fn lan(self) -> Self {
         let election = (Duration::from_millis(200), Duration::from_millis(350));

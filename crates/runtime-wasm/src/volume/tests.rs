@@ -49,7 +49,7 @@ fn paths_that_lead_out_of_a_volume_are_refused() {
     let pod = PodDir(dir.path().into());
     for path in ["../a", "/etc/passwd", "", "a/../../b"] {
         let error = pod.write_volume("config", &VolumeSource::Files(vec![file(path, "1")])).unwrap_err();
-        assert!(error.contains("is no path inside a volume"), "{error}");
+        assert!(error.contains("is not a path inside a volume"), "{error}");
     }
     assert!(pod.write_volume("../config", &VolumeSource::EmptyDir { size_limit: None, in_memory: false }).is_err());
     pod.write_volume("config", &VolumeSource::EmptyDir { size_limit: None, in_memory: false }).unwrap();

@@ -54,7 +54,7 @@ pub(crate) fn decode_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Sto
 fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, Damage> {
     let content = bytes.len().checked_sub(CHECKSUM_LEN).map(|length| bytes.split_at(length));
     let (content, checksum) = content.ok_or("it ends early")?;
-    let input = &mut wire::strip_version(FORMAT, content.strip_prefix(MAGIC).ok_or("it is no snapshot")?)?;
+    let input = &mut wire::strip_version(FORMAT, content.strip_prefix(MAGIC).ok_or("it is not a snapshot")?)?;
     if *Sha256::digest(content) != *checksum {
         return Err("its checksum is wrong".into());
     }
