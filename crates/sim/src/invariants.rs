@@ -9,6 +9,7 @@ mod revisions_rise;
 mod rollout_bounds;
 mod serving;
 pub(crate) mod watches;
+pub(crate) mod workloads;
 
 use coracle_api::Revision;
 use coracle_base::Now;
@@ -42,6 +43,8 @@ pub(crate) struct Invariants {
     one_instance: one_instance::OneInstance,
     serving: serving::Serving,
     pub(crate) rollout_bounds: rollout_bounds::RolloutBounds,
+    /// `None` while these checks are off.
+    pub(crate) workloads: Option<workloads::Workloads>,
 }
 
 impl Invariants {
@@ -50,12 +53,18 @@ impl Invariants {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
         self.rollout_bounds.changed(now, view, &self.serving, changes)?;
+        if let Some(workloads) = &mut self.workloads {
+            workloads.changed(view, changes, &self.one_instance)?;
+        }
         self.replica_bounds.changed(now.mono, view, changes)
     }
 
     /// Takes an event of a node's runtime.
     pub(crate) fn runtime(&mut self, now: Now, node: &str, event: &RuntimeEvent, view: &View) -> Checked {
         self.one_instance.runtime(node, event)?;
+        if let Some(workloads) = &self.workloads {
+            workloads.runtime(event, &self.one_instance)?;
+        }
         let ended = self.serving.runtime(now.wall, node, event);
         if ended { self.rollout_bounds.check(now, view, &self.serving) } else { Ok(()) }
     }

@@ -239,6 +239,12 @@ impl TestCluster {
         self.world.set_clock(m, ahead);
     }
 
+    /// Sets the wall clock of all members and nodes, so far ahead of the time that has passed. A smaller value than before sets it back.
+    pub fn set_wall_clock(&mut self, ahead: Duration) {
+        self.world.totals.add(Class::WallClockJumps, 1);
+        self.world.set_wall_clock(ahead);
+    }
+
     /// A member's wall clock is a little ahead from the beginning: no noticeable jump.
     #[track_caller]
     pub(crate) fn skew_clock(&mut self, member: MemberId, ahead: Duration) {

@@ -9,8 +9,11 @@ mod heal;
 mod load;
 mod plan;
 mod roll;
+mod workloads;
 
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use coracle_base::Rng;
@@ -74,9 +77,11 @@ impl Plan {
     /// When an invariant fails.
     pub fn run(&self) -> Report {
         let mut run = Run::begin(self);
+        run.begin_workloads();
         run.under_faults();
         run.heal_a_quorum();
         run.heal_everybody();
+        run.end_workloads();
         run.roll_out();
         run.check_attacks();
         run.restore_a_backup();
@@ -102,6 +107,8 @@ struct Run<'a> {
     tickets: Vec<Ticket>,
     /// Requests that must not be stored.
     attacks: Vec<Ticket>,
+    /// How many requests the webhook has refused.
+    refused: Arc<AtomicU64>,
 }
 
 impl<'a> Run<'a> {
@@ -126,8 +133,8 @@ impl<'a> Run<'a> {
             .script("slow", Script::ready_after(plan.ready_after * 10))
             .script("crashes", Script::exits(plan.crash_after, 1))
             .script("flaps", flaps)
+            .script("completes", Script::exits(plan.flap_after, 0))
             .build();
-        c.weather(plan.weather);
         for (id, ahead) in c.member_ids().into_iter().zip(&plan.skew) {
             c.skew_clock(id, *ahead);
         }
@@ -146,14 +153,17 @@ impl<'a> Run<'a> {
             cut_nodes: Vec::new(),
             tickets: Vec::new(),
             attacks: Vec::new(),
+            refused: Arc::default(),
         }
     }
 
     fn under_faults(&mut self) {
+        self.c.weather(self.plan.weather);
         let begun = self.c.elapsed();
+        let mut change = if self.plan.workloads.is_empty() { Duration::MAX } else { begun };
         let [mut operation, mut fault, mut work] = [begun; 3];
         while self.c.elapsed() < begun + PHASE || self.operations < OPERATIONS || self.faults < self.plan.faults_least {
-            let next = operation.min(fault).min(work);
+            let next = operation.min(fault).min(work).min(change);
             self.c.run_for(next.saturating_sub(self.c.elapsed()));
             if next == operation {
                 self.operate();
@@ -161,6 +171,9 @@ impl<'a> Run<'a> {
             } else if next == fault {
                 self.strike();
                 fault = next + self.about(self.plan.fault_every);
+            } else if next == change {
+                self.change_workload();
+                change = next + self.about(self.plan.change_every);
             } else {
                 self.work();
                 work = next + self.about(self.plan.work_every);

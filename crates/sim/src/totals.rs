@@ -50,10 +50,32 @@ pub enum Class {
     Rollouts,
     /// Restarts of a cluster's only member while clients read.
     SingleRestarts,
+    /// Jumps of the wall clock of all members and nodes.
+    WallClockJumps,
+    /// Pods that StatefulSets created.
+    StatefulPods,
+    /// Claims that a retention policy deleted.
+    CollectedClaims,
+    /// Pods that DaemonSets created.
+    DaemonPods,
+    /// Pods that Jobs created.
+    JobPods,
+    /// Jobs that CronJobs created.
+    CronRuns,
+    /// Pods that were evicted.
+    Evictions,
+    /// Evictions that a disruption budget refused.
+    RefusedEvictions,
+    /// New objects that took the last share of a quota.
+    FullQuotas,
+    /// Custom objects that went after their finalizers.
+    FinalizedObjects,
+    /// Requests that a webhook refused.
+    WebhookRefusals,
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 22] = [
+const NAMES: [(Class, &str); 33] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -76,11 +98,28 @@ const NAMES: [(Class, &str); 22] = [
     (Class::Restores, "backups restored"),
     (Class::Rollouts, "rollouts under faults"),
     (Class::SingleRestarts, "restarts of a single member"),
+    (Class::WallClockJumps, "jumps of all clocks"),
+    (Class::StatefulPods, "stateful pods"),
+    (Class::CollectedClaims, "claims collected"),
+    (Class::DaemonPods, "daemon pods"),
+    (Class::JobPods, "pods of Jobs"),
+    (Class::CronRuns, "runs of CronJobs"),
+    (Class::Evictions, "evictions"),
+    (Class::RefusedEvictions, "evictions refused"),
+    (Class::FullQuotas, "quotas filled"),
+    (Class::FinalizedObjects, "custom objects finalized"),
+    (Class::WebhookRefusals, "refusals of webhooks"),
 ];
 
 /// The counts of occurrences, by class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals([u64; NAMES.len()]);
+
+impl Default for Totals {
+    fn default() -> Self {
+        Self([0; NAMES.len()])
+    }
+}
 
 impl Totals {
     /// How often something happened.

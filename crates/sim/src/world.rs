@@ -400,6 +400,12 @@ impl World {
         self.now = self.now.after(at.saturating_since(self.now.mono));
     }
 
+    /// Sets the wall clock of all members and nodes, so far ahead of the time that has passed.
+    pub(crate) fn set_wall_clock(&mut self, ahead: Duration) {
+        let start = Timestamp::parse(START).expect("a constant");
+        self.now.wall = start + self.now.mono.saturating_since(Instant::ZERO) + ahead;
+    }
+
     /// Runs the next event if it is due by `until`, then checks the invariants.
     pub(crate) fn step(&mut self, until: Instant) -> bool {
         let Some(due) = self.next_due().filter(|due| *due <= until) else { return false };

@@ -40,6 +40,11 @@ impl OneInstance {
         Ok(())
     }
 
+    /// The pod of each running container.
+    pub(super) fn pods(&self) -> impl Iterator<Item = &Uid> {
+        self.running.keys().map(|(pod, _)| pod)
+    }
+
     pub(super) fn node_lost(&mut self, node: &str) {
         self.running.retain(|_, (running_on, _)| running_on != node);
     }

@@ -53,10 +53,13 @@ pub(super) enum Fault {
     Flap,
     /// A leader is cut off while its controllers have actions in flight.
     CutWorkingLeader,
+    /// The wall clock of all members and nodes jumps, forwards or backwards.
+    WallClockJump,
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 26] = [
+    /// The faults of single members, single nodes and the network.
+    pub(super) const LOCAL: [Self; 26] = [
         Self::Crash,
         Self::CrashWhileWriting,
         Self::CrashAndRestart,
@@ -120,6 +123,10 @@ impl Fault {
             Self::ClockJump => run.with_any(|run, member| {
                 let ahead = run.up_to(run.plan.jump_max);
                 run.c.set_clock(member, ahead);
+            }),
+            Self::WallClockJump => run.with_any(|run, _| {
+                let ahead = run.up_to(run.plan.jump_max);
+                run.c.set_wall_clock(ahead);
             }),
             Self::TransferLead => run.with_running(1, |run, member| run.c.transfer_lead(member)),
             Self::Weather => run.with_any(|run, _| {

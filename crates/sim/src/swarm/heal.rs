@@ -92,6 +92,10 @@ impl Run<'_> {
         for node in std::mem::take(&mut self.cut_nodes) {
             self.c.heal_node(&node);
         }
+        if self.c.totals().of(Class::WallClockJumps) > 0 {
+            // As in Kubernetes, a stored time in the future delays whatever waits for it. So the clock passes every time that it has shown.
+            self.c.set_wall_clock(self.plan.jump_max);
+        }
         self.c.run_for(REQUEST_MAX);
         self.repeat_what_was_asked();
         self.c.run_until_members_agree();

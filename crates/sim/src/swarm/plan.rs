@@ -6,12 +6,15 @@ use std::time::Duration;
 use coracle_base::Rng;
 
 use super::Fault;
+use super::workloads::{WORKLOADS, Workload};
 use crate::{Mutation, Weather};
 
 /// The longest that a container runs that flaps, in microseconds: much less than it needs to become available.
 const FLAP_MAX: u64 = 3_000_000;
 /// The salt that separates a plan's draws from its run's.
 const DRAWS: u64 = 0x706c_616e;
+/// The salt of the draws for the workloads beside Deployments.
+const WORKLOAD_DRAWS: u64 = 0x776f_726b;
 /// How often a kind of fault comes in comparison with others, at most.
 const WEIGHT_MAX: u64 = 8;
 /// The extra weight of the fault that exposes a mutation.
@@ -67,17 +70,38 @@ pub struct Plan {
     pub(super) faults_least: u64,
     /// Each kind of fault with its weight.
     pub(super) faults: Vec<(Fault, u64)>,
+    /// The workloads beside Deployments, and the interval between their changes.
+    pub(super) workloads: Vec<&'static Workload>,
+    pub(super) change_every: Duration,
+    pub(super) has_quota: bool,
+    /// How many requests about them a webhook refuses, in thousandths, and how long it takes. With 0 there is no webhook.
+    pub(super) refusals: u64,
+    pub(super) webhook_takes: Duration,
 }
 
 impl Plan {
     /// The plan of a seed.
     pub fn drawn(seed: u64) -> Self {
+        let (mut plan, rng) = (Self::basic(seed), &mut Rng::seeded(seed ^ WORKLOAD_DRAWS));
+        plan.faults.push((Fault::WallClockJump, weight(rng)));
+        Self {
+            workloads: WORKLOADS.iter().filter(|_| plan.nodes > 0 && rng.below(2) == 0).collect(),
+            change_every: micros(rng, 500_000, 3_000_000),
+            has_quota: rng.below(2) == 0,
+            refusals: [0, 0, 50, 300][rng.below(4) as usize],
+            webhook_takes: micros(rng, 0, 200_000),
+            ..plan
+        }
+    }
+
+    /// The plan of a seed with only registers and Deployments, which suffice to test a driver.
+    fn basic(seed: u64) -> Self {
         let rng = &mut Rng::seeded(seed ^ DRAWS);
         let members = [5, 3, 3, 3, 3, 3, 1, 1][rng.below(8) as usize];
         // Half of the runs have pods, which cost most of the time.
         let nodes = [0, 0, 2, 3][rng.below(4) as usize];
         let least = micros(rng, 50, 300);
-        let mut faults: Vec<(Fault, u64)> = Fault::ALL.iter().map(|fault| (*fault, weight(rng))).collect();
+        let mut faults: Vec<(Fault, u64)> = Fault::LOCAL.iter().map(|fault| (*fault, weight(rng))).collect();
         // Every plan has at least one fault, and some repairs.
         for (fault, weight) in &mut faults {
             *weight += if fault.hurts() { u64::from(*fault == Fault::Crash) } else { MENDS };
@@ -111,13 +135,18 @@ impl Plan {
             faults,
             flap_listens_after: [Duration::ZERO, Duration::from_secs(1)][rng.below(2) as usize],
             min_ready: [0, super::roll::MIN_READY][rng.below(2) as usize],
+            workloads: Vec::new(),
+            change_every: Duration::MAX,
+            has_quota: false,
+            refusals: 0,
+            webhook_takes: Duration::ZERO,
         }
     }
 
     /// The plan of a seed with a mutation. It stresses the fault that exposes the mutation, so a few seeds suffice.
     #[must_use]
     pub fn against(mutation: Mutation, seed: u64) -> Self {
-        let mut plan = Self { mutation: Some(mutation), ..Self::drawn(seed) };
+        let mut plan = Self { mutation: Some(mutation), ..Self::basic(seed) };
         // Most mutations concern replication, which a single member lacks.
         plan.members = plan.members.max(3);
         let shown_by = match mutation {
@@ -150,7 +179,7 @@ impl Plan {
             registers: 16,
             weather: super::calm(),
             faults: Vec::new(),
-            ..Self::drawn(seed)
+            ..Self::basic(seed)
         }
     }
 }
@@ -189,6 +218,12 @@ impl fmt::Display for Plan {
         let (crash, flap, listens) = (self.crash_after, self.flap_after, self.flap_listens_after);
         writeln!(f, "  those that crash after {crash:?}, those that flap after {flap:?} and listen after {listens:?}")?;
         writeln!(f, "  rolled with at least {} ready seconds", self.min_ready)?;
+        if !self.workloads.is_empty() {
+            let objects: Vec<&str> = self.workloads.iter().map(|workload| workload.object).collect();
+            writeln!(f, "  {} with a change every {:?}", objects.join(", "), self.change_every)?;
+            let Self { has_quota, refusals, webhook_takes, .. } = self;
+            writeln!(f, "  a quota: {has_quota}; a webhook refuses {refusals} of 1000 after {webhook_takes:?}")?;
+        }
         let faults = self.faults.iter().filter(|(_, weight)| *weight > 0);
         let faults: Vec<String> = faults.map(|(fault, weight)| format!("{fault:?} {weight}")).collect();
         write!(f, "  faults: {}", faults.join(", "))
