@@ -535,8 +535,9 @@ impl World {
             // After a start, and after a snapshot, the whole state is checked.
             None => Some(self.agreement.whole(id, view)),
             Some(before) if before.revision() != view.revision() => {
-                let (changes, _) = changes_since(view, before);
-                Some(self.agreement.changed(id, view, &changes))
+                let (changes, missed) = changes_since(view, before);
+                // Without the changes of one resource, a transaction over several would look like another one.
+                Some(if missed { self.agreement.whole(id, view) } else { self.agreement.changed(id, view, &changes) })
             }
             Some(_) => None,
         };
@@ -563,18 +564,12 @@ impl World {
 fn changes_since(view: &View, before: &View) -> (Vec<Change>, bool) {
     let after = before.revision();
     let (mut changes, mut missed) = (Vec::new(), false);
-    for resource in view.resources().into_iter().chain(before.resources()) {
-        if view.last_change(&resource) > after && !changes.iter().any(|change: &Change| of(change, &resource)) {
-            match view.changes_after(&resource, after) {
-                Ok(found) => changes.extend(found),
-                Err(_) => missed = true,
-            }
+    for resource in view.changed_after(after) {
+        match view.changes_after(resource, after) {
+            Ok(found) => changes.extend(found),
+            Err(_) => missed = true,
         }
     }
     changes.sort_by_key(|change| change.revision);
     (changes, missed)
-}
-
-fn of(change: &Change, resource: &coracle_api::GroupResource) -> bool {
-    change.new.as_ref().or(change.old.as_ref()).is_some_and(|object| object.key().resource == *resource)
 }
