@@ -1,5 +1,6 @@
 //! Each invariant fails when a client does what no controller may do.
 
+use std::panic::{UnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use coracle_api::resources::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS};
@@ -24,6 +25,14 @@ fn cluster(lines: &str) -> TestCluster {
     c.apply(lines);
     c.advance(Duration::from_secs(15));
     c
+}
+
+/// Checks that a scenario ends in a broken invariant whose message has these words.
+#[track_caller]
+fn breaks(words: &str, scenario: impl FnOnce() + UnwindSafe) {
+    let panic = catch_unwind(scenario).expect_err("every invariant held");
+    let message = panic.downcast_ref::<String>().expect("the panic has a message");
+    assert!(message.contains(words), "{message}");
 }
 
 /// Writes a status, and keeps controllers from correcting it.
@@ -57,92 +66,107 @@ fn remove(c: &mut TestCluster, key: ObjectKey) {
 }
 
 #[test]
-#[should_panic(expected = "one pod for an ordinal")]
 fn a_forced_deletion_on_a_lost_node_runs_an_ordinal_twice() {
-    let mut c = cluster("sts/db");
-    let node = c.list("pods")[0]["spec"]["nodeName"].as_str().unwrap().to_owned();
-    c.cut_node(&node);
-    c.apply(&format!("node/{node} spec.unschedulable=true"));
-    c.request(
-        Request::new(Method::Delete, format!("{PODS}/db-0"), UserInfo::default()).query("gracePeriodSeconds", "0"),
-    );
-    c.advance(Duration::from_secs(5));
+    breaks("one pod for an ordinal", || {
+        let mut c = cluster("sts/db");
+        let node = c.list("pods")[0]["spec"]["nodeName"].as_str().unwrap().to_owned();
+        c.cut_node(&node);
+        c.apply(&format!("node/{node} spec.unschedulable=true"));
+        c.request(
+            Request::new(Method::Delete, format!("{PODS}/db-0"), UserInfo::default()).query("gracePeriodSeconds", "0"),
+        );
+        c.advance(Duration::from_secs(5));
+    });
 }
 
 #[test]
-#[should_panic(expected = "beyond its Job's parallelism")]
 fn a_second_pod_exceeds_the_parallelism() {
-    copy(&mut cluster(&format!("{JOB} image=v1")), PODS, "second");
+    breaks("beyond its Job's parallelism", || {
+        copy(&mut cluster(&format!("{JOB} image=v1")), PODS, "second");
+    });
 }
 
 #[test]
-#[should_panic(expected = "beyond its Job's completions")]
 fn a_pod_for_work_that_is_done_exceeds_the_completions() {
-    copy(&mut cluster(&format!("{JOB} image=ends spec.parallelism=2")), PODS, "third");
+    breaks("beyond its Job's completions", || {
+        copy(&mut cluster(&format!("{JOB} image=ends spec.parallelism=2")), PODS, "third");
+    });
 }
 
 #[test]
-#[should_panic(expected = "beyond its Job's indexes")]
 fn a_second_pod_for_an_index_is_found() {
-    let mut c = cluster(&format!("{JOB} image=v1 spec.completionMode=Indexed spec.completions=9"));
-    c.apply("job/j spec.parallelism=5");
-    copy(&mut c, PODS, "second");
+    breaks("beyond its Job's indexes", || {
+        let mut c = cluster(&format!("{JOB} image=v1 spec.completionMode=Indexed spec.completions=9"));
+        c.apply("job/j spec.parallelism=5");
+        copy(&mut c, PODS, "second");
+    });
 }
 
 #[test]
-#[should_panic(expected = "is concurrent under \"Forbid\"")]
 fn a_second_run_under_forbid_is_found() {
-    let mut c = cluster(CRON_JOB);
-    c.set_wall_clock(Duration::from_hours(1));
-    c.run_until(|c| c.list("jobs").len() == 1);
-    copy(&mut c, "/apis/batch/v1/namespaces/default/jobs", "second");
+    breaks("is concurrent under \"Forbid\"", || {
+        let mut c = cluster(CRON_JOB);
+        c.set_wall_clock(Duration::from_hours(1));
+        c.run_until(|c| c.list("jobs").len() == 1);
+        copy(&mut c, "/apis/batch/v1/namespaces/default/jobs", "second");
+    });
 }
 
 #[test]
-#[should_panic(expected = "one daemon for a node")]
 fn a_second_daemon_for_a_node_is_found() {
-    copy(&mut cluster("ds/agent"), PODS, "second");
+    breaks("one daemon for a node", || {
+        copy(&mut cluster("ds/agent"), PODS, "second");
+    });
 }
 
 #[test]
-#[should_panic(expected = "the policy of its StatefulSet keeps")]
 fn the_deletion_of_a_retained_claim_is_found() {
-    cluster(SET).delete("pvc/data-db-0", Propagation::Background);
+    breaks("the policy of its StatefulSet keeps", || {
+        cluster(SET).delete("pvc/data-db-0", Propagation::Background);
+    });
 }
 
 #[test]
-#[should_panic(expected = "went while pod")]
 fn a_released_claim_must_outlive_its_containers() {
-    let mut c = cluster(&format!("{SET} spec.persistentVolumeClaimRetentionPolicy.whenDeleted=Delete"));
-    c.cut_node("node-1");
-    c.cut_node("node-2");
-    c.delete("sts/db", Propagation::Background);
-    c.advance(Duration::from_secs(1));
-    remove(&mut c, ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", "data-db-0"));
+    breaks("went while pod", || {
+        let mut c = cluster(&format!("{SET} spec.persistentVolumeClaimRetentionPolicy.whenDeleted=Delete"));
+        c.cut_node("node-1");
+        c.cut_node("node-2");
+        c.delete("sts/db", Propagation::Background);
+        c.advance(Duration::from_secs(1));
+        remove(&mut c, ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", "data-db-0"));
+    });
 }
 
 #[test]
-#[should_panic(expected = "no quota is exceeded")]
 fn a_false_status_lets_a_pod_exceed_the_quota() {
-    let mut c = cluster("pod/a\nquota/q spec.hard.pods=1");
-    falsify(&mut c, "/api/v1/namespaces/default/resourcequotas/q/status", json!({"status": {"used": {"pods": "0"}}}));
-    c.apply("pod/b");
+    breaks("no quota is exceeded", || {
+        let mut c = cluster("pod/a\nquota/q spec.hard.pods=1");
+        falsify(
+            &mut c,
+            "/api/v1/namespaces/default/resourcequotas/q/status",
+            json!({"status": {"used": {"pods": "0"}}}),
+        );
+        c.apply("pod/b");
+    });
 }
 
 #[test]
-#[should_panic(expected = "evictions keep a budget")]
 fn a_false_status_lets_an_eviction_break_the_budget() {
-    let mut c = cluster("pod/a\npdb/b spec.selector={} spec.minAvailable=1");
-    let path = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/b/status";
-    falsify(&mut c, path, json!({"status": {"disruptionsAllowed": 1}}));
-    c.request(Request::new(Method::Post, format!("{PODS}/a/eviction"), UserInfo::default()).json(json!({})));
+    breaks("evictions keep a budget", || {
+        let mut c = cluster("pod/a\npdb/b spec.selector={} spec.minAvailable=1");
+        let path = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/b/status";
+        falsify(&mut c, path, json!({"status": {"disruptionsAllowed": 1}}));
+        c.request(Request::new(Method::Post, format!("{PODS}/a/eviction"), UserInfo::default()).json(json!({})));
+    });
 }
 
 #[test]
-#[should_panic(expected = "finalizers hold an object")]
 fn a_removal_past_a_finalizer_is_found() {
-    let mut c = cluster(r#"configmap/a metadata.finalizers=["example.com/hold"]"#);
-    remove(&mut c, ObjectKey::new(CONFIG_MAPS, "default", "a"));
+    breaks("finalizers hold an object", || {
+        let mut c = cluster(r#"configmap/a metadata.finalizers=["example.com/hold"]"#);
+        remove(&mut c, ObjectKey::new(CONFIG_MAPS, "default", "a"));
+    });
 }
 
 #[test]
