@@ -59,6 +59,7 @@ pub use metrics::{ContainerRates, NodeUsage, Rates};
 pub use node_lease::Heartbeats;
 pub use openapi::OpenApi;
 pub use options::ServerOptions;
+pub use request::labels::RequestLabels;
 pub use tunnel::{LogOptions, SessionStreams, TunnelSpec};
 pub use watcher::{WatchPoll, Watcher};
 pub use webhook::{WebhookCall, WebhookOutcome, WebhookScript};

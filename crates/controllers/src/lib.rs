@@ -58,7 +58,7 @@ pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite}
 pub use execution::{ActionResult, Execution};
 pub use manager::{Manager, Work, WorkId};
 pub use pod_index::PodIndex;
-pub use queue::Queue;
+pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
 
 /// Every controller; `root_ca` is the certificate (PEM) that `kube-root-ca.crt` publishes.

@@ -17,7 +17,7 @@ use coracle_store::{Change, Sweep, View};
 
 use crate::controller::OnUpdate;
 use crate::object::warning;
-use crate::queue::{Queue, Slot};
+use crate::queue::{Queue, QueueStatistics, Slot};
 use crate::{Action, ActionResult, Context, Controller, Failure, PodIndex, Refusals, Verb, Watch};
 
 /// How many actions of one key are taken at a time: a step that turns them into requests stays under a millisecond.
@@ -237,6 +237,11 @@ impl Manager {
         (self.queue.len(), self.in_flight.len())
     }
 
+    /// The figures of each controller's queue, by its name.
+    pub fn statistics(&self) -> Vec<(&'static str, QueueStatistics)> {
+        self.controllers.iter().enumerate().map(|(index, one)| (one.name(), self.queue.statistics(index))).collect()
+    }
+
     /// The places in `watches` of a resource's watches.
     fn watches_of(&mut self, resource: &GroupResource) -> Arc<[usize]> {
         if let Some(known) = self.interested.get(resource) {
@@ -341,6 +346,7 @@ impl Manager {
 
     fn reconcile(&mut self, view: &View, now: Now, slot: Slot) -> Option<Work> {
         let controller = &mut self.controllers[slot.0];
+        let _span = tracing::debug_span!("reconcile", controller = controller.name(), key = %slot.1).entered();
         let mut refusals = self.refusals.remove(&slot).unwrap_or_default();
         let context = Context { view, pods: &self.pods, now, refusals: &refusals };
         let mut outcome = match caught(|| controller.reconcile(context, &slot.1)) {
@@ -352,6 +358,7 @@ impl Manager {
                 return None;
             }
         };
+        tracing::debug!(actions = outcome.actions.len(), requeue_after = ?outcome.requeue_after, "reconciled");
         if let Some(after) = outcome.requeue_after {
             self.queue.add_at(slot.clone(), now.mono + after);
         }

@@ -35,6 +35,19 @@ pub struct Queue {
 struct Share {
     in_line: usize,
     backlog: VecDeque<Slot>,
+    adds: u64,
+    retries: u64,
+}
+
+/// The figures of one controller's keys, as client-go's work queue counts them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueStatistics {
+    /// The keys that are due and wait for a reconcile.
+    pub depth: usize,
+    /// How often a key became due.
+    pub adds: u64,
+    /// How often a key was delayed after a failure.
+    pub retries: u64,
 }
 
 impl Queue {
@@ -44,6 +57,7 @@ impl Queue {
             self.woken.insert(slot);
         } else if self.queued.insert(slot.clone()) {
             let share = self.shares.entry(slot.0).or_default();
+            share.adds += 1;
             if share.in_line < SHARE_MAX {
                 share.in_line += 1;
                 self.ready.push_back(slot);
@@ -61,6 +75,7 @@ impl Queue {
     /// Asks for a slot after its next wait. `backoff` gives the waits of a slot that has not failed before.
     pub fn add_after_failure(&mut self, slot: Slot, backoff: Backoff, now: Instant) {
         let wait = self.backoffs.entry(slot.clone()).or_insert(backoff).next_wait();
+        self.shares.entry(slot.0).or_default().retries += 1;
         self.add_at(slot, now + wait);
     }
 
@@ -105,6 +120,14 @@ impl Queue {
         [self.delayed.next(), rested].into_iter().flatten().min()
     }
 
+    /// The figures of the controller with this number.
+    pub fn statistics(&self, controller: usize) -> QueueStatistics {
+        let Some(Share { in_line, backlog, adds, retries }) = self.shares.get(&controller) else {
+            return QueueStatistics::default();
+        };
+        QueueStatistics { depth: in_line + backlog.len(), adds: *adds, retries: *retries }
+    }
+
     /// How many slots are asked for, now or later.
     pub(crate) fn len(&self) -> usize {
         self.queued.len() + self.delayed.len() + self.woken.len()
@@ -126,6 +149,7 @@ mod tests {
         queue.add((1, key_of("node/a")));
         slots.insert(SHARE_MAX, (1, key_of("node/a")));
         assert_eq!(queue.len(), slots.len());
+        assert_eq!(queue.statistics(0), QueueStatistics { depth: 1000, adds: 1000, retries: 0 });
         assert_eq!(std::iter::from_fn(|| queue.pop(Instant::ZERO)).collect::<Vec<_>>(), slots);
     }
 }

@@ -49,6 +49,8 @@ pub(crate) enum Message {
     Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
     /// Asks for the member's Raft status.
     Status(oneshot::Sender<Status>),
+    /// The figures for `/metrics`.
+    Statistics(oneshot::Sender<coracle_engine::Statistics>),
     /// The state, with the index and term of the last entry in it.
     State(oneshot::Sender<(View, (u64, u64))>),
     /// The disk has failed: nothing is durable any more.
@@ -59,7 +61,7 @@ impl Message {
     fn priority(&self) -> Priority {
         match self {
             Self::Input(input) => input.priority(),
-            Self::Failed(_) => Priority::Urgent,
+            Self::Failed(_) | Self::Statistics(_) => Priority::Urgent,
             _ => Priority::Ordinary,
         }
     }
@@ -220,6 +222,7 @@ impl Brain {
                 let _ = reply.send(self.plane.status());
                 return;
             }
+            Message::Statistics(reply) => return drop(reply.send(self.plane.statistics())),
             Message::State(reply) => {
                 let _ = reply.send((self.plane.view().clone(), self.plane.applied()));
                 return;
@@ -267,7 +270,6 @@ impl Brain {
             self.peers.list(MemberRecord::all(self.plane.view()), group);
             self.waits.listed = Some((listed, group.clone()));
         }
-        self.process.metrics.log(self.plane.log_bytes_in_memory());
         self.publisher.publish(&self.process.replica, &self.plane);
     }
 

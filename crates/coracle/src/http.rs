@@ -6,14 +6,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
-use coracle_api::{Method, Request, Status, UserInfo, percent};
-use coracle_apiserver::TunnelSpec;
+use coracle_api::{Method, Registry, Request, Status, UserInfo, percent};
 use coracle_apiserver::rbac::check_request;
+use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_engine::{Answer, Published as _, unavailable};
 use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use tracing::Instrument as _;
 
 use crate::join::{CA_PATH, JOIN_PATH};
 use crate::process::Process;
@@ -71,16 +72,18 @@ const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"]
 pub(crate) fn router(process: Arc<Process>) -> axum::Router {
     axum::Router::new().fallback(move |request: http::Request<Body>| {
         let process = Arc::clone(&process);
-        async move { handle(process, request).await }
+        let id = process.fork_rng().uuid();
+        let span =
+            tracing::debug_span!("request", method = %request.method(), path = request.uri().path(), audit_id = id);
+        handle(process, request, id).instrument(span)
     })
 }
 
-async fn handle(process: Arc<Process>, request: http::Request<Body>) -> Response<Body> {
+async fn handle(process: Arc<Process>, request: http::Request<Body>, id: String) -> Response<Body> {
     let started = tokio::time::Instant::now();
     let (mut parts, body) = request.into_parts();
-    let method = parts.method.clone();
+    let _in_flight = process.metrics.begin(&parts.method);
     let outside = parts.extensions.get::<Outside>().cloned();
-    let id = process.fork_rng().uuid();
     let mut response = match serve(&process, &mut parts, body, &id).await {
         Ok(response) => dashboard::end_with_session(&process, &parts, response),
         Err(status) => body::plain(status.into()),
@@ -88,14 +91,24 @@ async fn handle(process: Arc<Process>, request: http::Request<Body>) -> Response
     if let Ok(id) = HeaderValue::from_str(&id) {
         response.headers_mut().insert("audit-id", id);
     }
-    process.metrics.request(method.as_str(), response.status().as_u16(), started.elapsed());
-    tracing::debug!(method = %method, path = parts.uri.path(), status = response.status().as_u16(), "request");
+    let (code, took) = (response.status().as_u16(), started.elapsed());
+    process.metrics.request(labels(&process.view().registry(), &parts), code, took);
+    tracing::debug!(code, ?took, "answered");
     let Some(Outside { movement, .. }) = outside else { return response };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         movement.become_tunnel();
         return response;
     }
     response.map(|body| Body::new(Ending::new(Moving::new(body, movement))))
+}
+
+/// The labels of a request in the metrics. A client can invent any number of methods, so unknown ones share a label.
+fn labels(registry: &Registry, parts: &Parts) -> RequestLabels {
+    let Ok(method) = method(&parts.method) else { return RequestLabels { verb: "other", ..RequestLabels::default() } };
+    let mut request = Request::new(method, parts.uri.path(), UserInfo::default());
+    request.query = query(parts.uri.query().unwrap_or_default());
+    request.content_type = header(&parts.headers, "content-type");
+    RequestLabels::of(registry, &request)
 }
 
 async fn serve(

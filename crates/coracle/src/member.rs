@@ -214,14 +214,16 @@ impl Member {
         };
         let store = plane_options.store.clone();
         let (brain, inputs) = brain::Inbox::open();
-        let mut lock = None;
+        let (mut lock, metrics) = (None, Arc::new(Metrics::default()));
         let (disk, restored) = match (site.directory_of(id), site.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
                 lock = Some(opened.log.lock());
                 let brain = brain.clone();
                 let told = move |event: coracle_disk::Event| brain.blocking_send(event);
-                (Disk::File(Wal::start(directory, opened.log, told)?), opened.restored)
+                let metrics = Arc::clone(&metrics);
+                let timed = move |timed| metrics.disk(timed);
+                (Disk::File(Wal::start(directory, opened.log, told, timed)?), opened.restored)
             }
             (None, Some(disk)) => {
                 let restored = disk.found().map(|found| restart::in_memory(found, &store));
@@ -289,7 +291,7 @@ impl Member {
             node_address: watch::channel(None).0,
             images: Arc::clone(&site.images),
             logs: Arc::clone(&site.logs),
-            metrics: Metrics::default(),
+            metrics,
             program: Program {
                 orders: site.orders.0.clone(),
                 is_single: site.is_single(),

@@ -100,7 +100,7 @@ pub(crate) struct Process {
     pub(crate) extensions: Extensions,
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: Arc<Metrics>,
     pub(crate) program: Program,
     /// Cancelled when this member stops.
     pub(crate) shutdown: CancellationToken,
@@ -127,7 +127,8 @@ impl Process {
     /// The handles for a controller that needs IO.
     pub(crate) fn reconciler(&self) -> Reconciler {
         let (views, leads) = (self.views.clone(), self.replica.leads.clone());
-        Reconciler { views, leads, api: Arc::clone(&self.data_plane.api), shutdown: self.shutdown.clone() }
+        let (api, metrics) = (Arc::clone(&self.data_plane.api), Arc::clone(&self.metrics));
+        Reconciler { views, leads, api, metrics, shutdown: self.shutdown.clone() }
     }
 
     /// Stops this member after a fatal error, and the process if it has no other member.

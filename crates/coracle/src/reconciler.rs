@@ -14,6 +14,9 @@ use futures_util::stream::{FuturesUnordered, Stream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use crate::metrics::Metrics;
 
 /// How many keys of one controller are reconciled at one time.
 const RUNNING_MAX: usize = 32;
@@ -24,6 +27,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), BACKOFF_MAX);
 const WHILE_RUNNING: Duration = Duration::from_hours(24 * 365);
 
 /// When a key is reconciled again, unless a watch asks for it earlier.
+#[derive(Debug)]
 pub(crate) enum Requeue {
     OnChange,
     After(Duration),
@@ -37,6 +41,7 @@ pub(crate) struct Reconciler {
     pub(crate) views: watch::Receiver<View>,
     pub(crate) leads: watch::Receiver<bool>,
     pub(crate) api: Arc<dyn Api>,
+    pub(crate) metrics: Arc<Metrics>,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -49,6 +54,7 @@ impl Reconciler {
     /// Reconciles the keys of the watches and of `wanted` until the member stops. All keys come again when its leadership changes.
     pub(crate) async fn run<Reconciling: Future<Output = Requeue>>(
         &self,
+        name: &'static str,
         watches: &[Watch],
         wanted: impl Stream<Item = ObjectKey>,
         reconcile: impl Fn(ObjectKey) -> Reconciling,
@@ -62,8 +68,11 @@ impl Reconciler {
             drop(view);
             for slot in std::iter::from_fn(|| queue.pop(now)).take(RUNNING_MAX - running.len()).collect::<Vec<_>>() {
                 queue.rest(slot.clone(), now + WHILE_RUNNING);
-                running.push(reconcile(slot.1.clone()).map(|requeue| (slot, requeue)));
+                let span = tracing::debug_span!("reconcile", controller = name, key = %slot.1);
+                let reconciling = reconcile(slot.1.clone()).inspect(|requeue| tracing::debug!(?requeue, "reconciled"));
+                running.push(reconciling.instrument(span).map(|requeue| (slot, requeue)));
             }
+            self.metrics.queue(name, queue.statistics(0));
             let wait = queue.next_wakeup().filter(|_| running.len() < RUNNING_MAX).map(|at| at.saturating_since(now));
             let is_watched = |resource: &GroupResource| watches.iter().any(|watch| watch.on.includes(resource));
             let has_news = |view: &View| view.changed_after(revision).any(is_watched);

@@ -68,7 +68,7 @@ mod tests {
         prepare(&directory, MemberId(1), Life::New).unwrap();
         let opened = open(&directory, Some(MemberId(1)), &StoreOptions::default()).unwrap();
         let (told, events) = std::sync::mpsc::channel();
-        let wal = Wal::start(directory.clone(), opened.log, move |event| drop(told.send(event))).unwrap();
+        let wal = Wal::start(directory.clone(), opened.log, move |event| drop(told.send(event)), drop).unwrap();
         let newer = LogEntry { index: 1, term: 1, data: Bytes::from_static(&[9, 1, 2, 3]), ..LogEntry::default() };
         let hard_state = Some(HardState { term: 1, vote: 1, commit: 1 });
         wal.write(PersistId(1), WalBatch { entries: vec![newer], hard_state, ..WalBatch::default() });

@@ -18,7 +18,7 @@ const START_TRIES: u32 = 8;
 pub(crate) async fn run(reconciler: Reconciler, plane: Arc<DataPlane>) {
     let reporter = Mutex::new(Reporter::new(&plane, COMPONENT));
     let wanted = stream::repeat(()).then(|()| plane.scaler.next_to_start());
-    reconciler.run(&[], wanted, |key| start(&plane, &reporter, key)).await;
+    reconciler.run("scale-from-zero", &[], wanted, |key| start(&plane, &reporter, key)).await;
 }
 
 async fn start(plane: &DataPlane, reporter: &Mutex<Reporter>, key: ObjectKey) -> Requeue {

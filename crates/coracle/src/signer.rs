@@ -39,7 +39,9 @@ pub(crate) const PARSER: X509Parser = X509Parser {
 /// Signs while the member leads, until it stops.
 pub(crate) async fn run(reconciler: Reconciler, authority: Authority) {
     let watches = [Watch::own(CERTIFICATE_SIGNING_REQUESTS)];
-    reconciler.run(&watches, stream::empty(), |key| reconcile(&reconciler, &authority, key)).await;
+    reconciler
+        .run("certificate-controller", &watches, stream::empty(), |key| reconcile(&reconciler, &authority, key))
+        .await;
 }
 
 async fn reconcile(reconciler: &Reconciler, authority: &Authority, key: ObjectKey) -> Requeue {

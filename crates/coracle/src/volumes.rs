@@ -47,7 +47,8 @@ impl Folders {
 
     /// Runs until the member stops, and then removes the temporary volumes.
     pub(crate) async fn run(self) {
-        self.reconciler.run(&[Watch::own(PERSISTENT_VOLUMES)], stream::empty(), |key| self.reconcile(key)).await;
+        let watches = [Watch::own(PERSISTENT_VOLUMES)];
+        self.reconciler.run("volume-folders", &watches, stream::empty(), |key| self.reconcile(key)).await;
         if let Some(temporary) = self.temporary.get()
             && let Err(error) = self.remove(temporary.path().join(VOLUMES)).await
         {

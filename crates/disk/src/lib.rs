@@ -22,4 +22,4 @@ pub use durable::{NewFile, move_into_place, write_file};
 pub use error::{Error, ErrorKind, Remedy};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;
-pub use wal::{Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Wal, begin_anew, lock, open, prepare};
+pub use wal::{Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Timed, Wal, begin_anew, lock, open, prepare};

@@ -57,6 +57,15 @@ pub enum Event {
     SnapshotFailed,
 }
 
+/// The duration of one piece of work of the log's threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timed {
+    /// The write and the fsync of the batches that waited.
+    Commit(Duration),
+    /// The encoding, the write and the fsync of a snapshot.
+    Snapshot(Duration),
+}
+
 /// The state at an index, to be saved.
 pub struct Saving {
     /// The index of the last entry in it.
@@ -130,7 +139,7 @@ pub struct Opened {
 }
 
 impl Wal {
-    /// Starts the threads, which report durability to the driver. They wait while `told` does.
+    /// Starts the threads, which report durability to the driver. They wait while `told` or `timed` does.
     ///
     /// # Errors
     ///
@@ -139,12 +148,13 @@ impl Wal {
         directory: DataDirectory,
         mut log: LogFile,
         told: impl Fn(Event) + Clone + Send + 'static,
+        timed: impl Fn(Timed) + Clone + Send + 'static,
     ) -> Result<Self, Error> {
         let ((batches, to_write), (snapshots, to_save)) = (channel(), channel());
         let (writer, saver, saved) = (directory.clone(), directory.clone(), told.clone());
-        let (ended, also_ended) = (told.clone(), told.clone());
-        let writer = thread("coracle-wal", ended, move || run(&writer, &mut log, &to_write, &told))?;
-        let saver = thread("coracle-snapshots", also_ended, move || save(&saver, &to_save, &saved))?;
+        let (ended, also_ended, also_timed) = (told.clone(), told.clone(), timed.clone());
+        let writer = thread("coracle-wal", ended, move || run(&writer, &mut log, &to_write, &timed, &told))?;
+        let saver = thread("coracle-snapshots", also_ended, move || save(&saver, &to_save, &also_timed, &saved))?;
         Ok(Self { directory, batches, snapshots, threads: [writer, saver] })
     }
 
@@ -330,9 +340,10 @@ pub(crate) fn run(
     directory: &DataDirectory,
     log: &mut LogFile,
     queue: &Receiver<(PersistId, WalBatch)>,
+    timed: &impl Fn(Timed),
     told: &impl Fn(Event),
 ) {
-    let mut writer = Writer { directory, log, told, reserve: 100, next_line: Instant::now() };
+    let mut writer = Writer { directory, log, timed, told, reserve: 100, next_line: Instant::now() };
     if let Err(error) = writer.write_all(queue) {
         // No later batch may be called durable: the thread ends.
         let why = Advised(error);
@@ -344,6 +355,7 @@ pub(crate) fn run(
 struct Writer<'a> {
     directory: &'a DataDirectory,
     log: &'a mut LogFile,
+    timed: &'a dyn Fn(Timed),
     told: &'a dyn Fn(Event),
     /// The last [`Event::Reserve`].
     reserve: u8,
@@ -392,6 +404,7 @@ impl Writer<'_> {
         let began = Instant::now();
         self.log.commit(self.directory.sealer(), batches)?;
         let took = began.elapsed();
+        (self.timed)(Timed::Commit(took));
         // The driver must know of a full disk before it hands over the next batch.
         let reserve = self.log.replenish()?;
         self.report(reserve);
@@ -428,9 +441,12 @@ impl Writer<'_> {
     }
 }
 
-pub(crate) fn save(directory: &DataDirectory, queue: &Receiver<Saving>, told: &impl Fn(Event)) {
+pub(crate) fn save(directory: &DataDirectory, queue: &Receiver<Saving>, timed: &impl Fn(Timed), told: &impl Fn(Event)) {
     while let Ok(Saving { index, term, state }) = queue.recv() {
-        told(match directory.write(&snapshot_file(index), &state()) {
+        let began = Instant::now();
+        let written = directory.write(&snapshot_file(index), &state());
+        timed(Timed::Snapshot(began.elapsed()));
+        told(match written {
             Ok(()) => Event::SnapshotSaved { index, term },
             Err(error) => {
                 tracing::error!(%error, "a snapshot cannot be saved; the log grows until the next try");

@@ -23,6 +23,7 @@ use crate::leader::Leader;
 use crate::members::{MEMBERS, MemberRecord, Wants};
 use crate::quorum::QuorumMonitor;
 use crate::reserve::Reserve;
+use crate::statistics::{Counts, Statistics};
 use crate::{Input, Output, PeerMessage, QuorumLoss, Readiness, Settled};
 
 use propose::{Batch, Queue};
@@ -118,6 +119,7 @@ pub struct ControlPlane {
     snapshotting: bool,
     /// A member needs a snapshot that is not there yet.
     snapshot_wanted: bool,
+    counts: Counts,
 }
 
 impl ControlPlane {
@@ -167,6 +169,7 @@ impl ControlPlane {
             snapshot_began: now.mono,
             snapshotting: false,
             snapshot_wanted: false,
+            counts: Counts::default(),
             levels: Levels::default(),
             removal: Removal::default(),
             options,
@@ -229,9 +232,10 @@ impl ControlPlane {
         self.raft.status()
     }
 
-    /// The payload bytes of the log's entries in memory.
-    pub fn log_bytes_in_memory(&self) -> usize {
-        self.raft.log_bytes()
+    /// The figures for `/metrics`.
+    pub fn statistics(&self) -> Statistics {
+        let queues = self.leader.as_ref().map(|leader| leader.manager().statistics()).unwrap_or_default();
+        Statistics { raft: self.raft.status(), log_bytes: self.raft.log_bytes(), counts: self.counts, queues }
     }
 
     /// When the next step has something to do without any other input.
@@ -250,6 +254,7 @@ impl ControlPlane {
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         let is_tick = matches!(input, Input::Tick);
+        self.counts.proposals_pending += u64::from(matches!(input, Input::Submit(..)));
         self.take(now, input, &mut out);
         if self.raft.next_wakeup().is_some_and(|due| due <= now.mono) {
             self.step_raft(now, raft::Input::Tick, &mut out);
@@ -268,6 +273,7 @@ impl ControlPlane {
             self.quorum.step(now.mono, self.options.raft.id, self.raft.leader(), &self.raft.membership().voters);
         out.extend(links.map(Output::CheckLinks));
         Self::forget_own(&mut out);
+        self.counts.note(&out);
         out
     }
 

@@ -167,6 +167,10 @@ impl Leader {
         self.next_action
     }
 
+    pub(crate) fn manager(&self) -> &Manager {
+        &self.manager
+    }
+
     /// Takes note of a change.
     pub(crate) fn observe(&mut self, view: &View, change: &Change) {
         self.manager.observe(view, change);

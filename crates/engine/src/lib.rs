@@ -23,6 +23,7 @@ mod readiness;
 mod recovery;
 mod request;
 mod reserve;
+mod statistics;
 
 pub use action::ActionId;
 pub use autopilot::AutopilotOptions;
@@ -39,3 +40,4 @@ pub use quorum::QuorumLoss;
 pub use readiness::{Published, Readiness};
 pub use recovery::{REVISION_JUMP, found_anew};
 pub use request::{Answer, Interrupted, Proposal, RequestHandler, Step, Wait, Waited, unavailable};
+pub use statistics::{Counts, Statistics};

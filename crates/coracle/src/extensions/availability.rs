@@ -19,7 +19,10 @@ pub(crate) async fn check(process: Arc<Process>) {
     let checker = Mutex::new(Checker::new(Arc::clone(&process.options)));
     let all = |view: &View, _: &Object| view.list(&API_SERVICES, None).map(|one| one.key().clone()).collect();
     let watches = [Watch::own(API_SERVICES), Watch::of(SERVICES, all), Watch::of(ENDPOINT_SLICES, all)];
-    process.reconciler().run(&watches, stream::empty(), |key| reconcile(&process, &checker, key)).await;
+    process
+        .reconciler()
+        .run("apiservice-availability", &watches, stream::empty(), |key| reconcile(&process, &checker, key))
+        .await;
 }
 
 async fn reconcile(process: &Process, checker: &Mutex<Checker>, key: ObjectKey) -> Requeue {

@@ -22,7 +22,7 @@ pub(crate) async fn run(process: Arc<Process>) {
         tokio::time::sleep(Sweep::PAUSE).await;
         Requeue::After(rest.saturating_sub(Sweep::PAUSE))
     };
-    process.reconciler().run(&watches, stream::empty(), reconcile).await;
+    process.reconciler().run("aggregator-sweep", &watches, stream::empty(), reconcile).await;
 }
 
 /// Returns the time to the next sweep, where one is needed.

@@ -36,6 +36,14 @@ const CHANGE_TRIES: u32 = 5;
 pub(super) const USER_BYTES_MAX: usize = 64 << 10;
 const DAYS_DEFAULT: i64 = 365;
 const DAYS_MAX: i64 = 3650;
+/// How long a scrape waits for the control plane. The other metrics matter most when it is stuck.
+const STATISTICS_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
+
+async fn statistics(process: &Process) -> Option<coracle_engine::Statistics> {
+    let (reply, statistics) = tokio::sync::oneshot::channel();
+    process.brain.try_send(Message::Statistics(reply));
+    tokio::time::timeout(STATISTICS_WAIT, statistics).await.ok()?.ok()
+}
 
 pub(super) async fn serve(
     process: &Arc<Process>,
@@ -53,7 +61,8 @@ pub(super) async fn serve(
     let user = check()?;
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
-            let text = process.metrics.text(&process.options, &process.view());
+            let (plane, peers) = (statistics(process).await, process.peers.network().map(|network| &network.traffic));
+            let text = process.metrics.text((&process.options, &process.view()), plane, peers);
             let mut response = coracle_api::Response::text(200, text);
             response.headers =
                 vec![("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8".into())];

@@ -13,6 +13,7 @@ use std::time::Duration;
 use coracle_engine::{Input, PeerMessage};
 use coracle_raft::MemberId;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, ReadHalf, WriteHalf};
@@ -27,6 +28,7 @@ use super::credentials::{self, CONTROL, Credentials};
 use super::frame;
 use super::roster::{Roster, Verdict};
 use crate::member::watched;
+use crate::metrics::PeerTraffic;
 use crate::process::Process;
 
 /// The version of the peer protocol. Two members use the lower of their versions.
@@ -98,6 +100,7 @@ pub(crate) struct Network {
     pub(crate) me: MemberId,
     pub(crate) credentials: Credentials,
     pub(crate) roster: Arc<Roster>,
+    pub(crate) traffic: PeerTraffic,
     /// The port that this member listens at.
     port: u16,
     pub(super) runtime: Handle,
@@ -162,6 +165,7 @@ impl Network {
             me,
             credentials,
             roster: Arc::default(),
+            traffic: PeerTraffic::default(),
             port,
             runtime: Handle::current(),
             control: OnceLock::new(),
@@ -318,7 +322,7 @@ impl Network {
                     wait = RETRY.0;
                     state.up.store(true, Ordering::Release);
                     let ended = tokio::select! {
-                        ended = carry(stream, &mut messages) => ended,
+                        ended = carry(stream, &mut messages, self.traffic.sent(to)) => ended,
                         () = self.roster.until(|roster| roster.is_removed(to)) => no_member(),
                         () = self.shutdown.cancelled() => return,
                     };
@@ -507,11 +511,13 @@ impl Network {
             }
         };
         let messages = async {
+            let received = self.traffic.received(from);
             loop {
                 let bytes = timeout(SILENCE_MAX, frame::read(&mut reader)).await.map_err(|_| late())??;
                 if bytes.is_empty() {
                     continue;
                 }
+                received.inc_by(bytes.len() as u64);
                 let message = PeerMessage::decode(&bytes).map_err(|damage| {
                     tracing::warn!(member = from.0, %damage, "a message of another member cannot be read");
                     io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
@@ -555,11 +561,11 @@ fn end_when_gone(stream: &TcpStream) {
 }
 
 /// Sends queued messages until the connection fails or the peer falls silent, and returns the reason.
-async fn carry(stream: Stream, messages: &mut mpsc::Receiver<PeerMessage>) -> io::Error {
+async fn carry(stream: Stream, messages: &mut mpsc::Receiver<PeerMessage>, sent: Counter) -> io::Error {
     let (mut reader, writer) = tokio::io::split(stream);
     let ended: io::Result<()> = tokio::select! {
         ended = listen(&mut reader) => ended,
-        ended = send_all(writer, messages) => ended,
+        ended = send_all(writer, messages, sent) => ended,
     };
     ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
@@ -575,17 +581,26 @@ async fn listen(reader: &mut ReadHalf<Stream>) -> io::Result<()> {
     }
 }
 
-async fn send_all(writer: WriteHalf<Stream>, messages: &mut mpsc::Receiver<PeerMessage>) -> io::Result<()> {
+async fn send_all(
+    writer: WriteHalf<Stream>,
+    messages: &mut mpsc::Receiver<PeerMessage>,
+    sent: Counter,
+) -> io::Result<()> {
     let mut writer = BufWriter::with_capacity(64 << 10, writer);
+    let encode = |message: &PeerMessage| {
+        let bytes = message.encode();
+        sent.inc_by(bytes.len() as u64);
+        bytes
+    };
     loop {
         let bytes = match timeout(ALIVE_EVERY, messages.recv()).await {
-            Ok(Some(message)) => message.encode(),
+            Ok(Some(message)) => encode(&message),
             Ok(None) => return Ok(()),
             Err(_) => Vec::new(),
         };
         frame::write(&mut writer, &bytes).await?;
         while let Ok(message) = messages.try_recv() {
-            frame::write(&mut writer, &message.encode()).await?;
+            frame::write(&mut writer, &encode(&message)).await?;
         }
         writer.flush().await?;
     }

@@ -10,11 +10,10 @@ use crate::{Cluster, ClusterClock};
 /// The milliseconds at which the reconciles of ten seconds begin. Each takes `takes`, and `requeue` gets the number of those before.
 async fn starts(wanted: impl Stream<Item = usize>, takes: Duration, requeue: impl Fn(usize) -> Requeue) -> Vec<u128> {
     let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await.unwrap();
-    let Reconciler { views, api, shutdown, .. } = cluster.process().reconciler();
-    let reconciler = Reconciler { views, api, shutdown, leads: watch::channel(true).1 };
+    let reconciler = Reconciler { leads: watch::channel(true).1, ..cluster.process().reconciler() };
     let (began, starts) = (Instant::now(), RefCell::new(Vec::new()));
     let keys = wanted.map(|number| ObjectKey::new(SECRETS, "default", &number.to_string()));
-    let running = reconciler.run(&[], keys, |_| {
+    let running = reconciler.run("test", &[], keys, |_| {
         let requeue = requeue(starts.borrow().len());
         starts.borrow_mut().push(began.elapsed().as_millis());
         sleep(takes).map(|()| requeue)

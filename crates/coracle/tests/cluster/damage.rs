@@ -132,7 +132,7 @@ fn write_unreadable(folder: &Path) {
     let data = Entry { time: Entry::decode(&written.data).unwrap().time, transactions }.encode();
     let entry = LogEntry { index: last.index + 1, term: last.term, data, ..LogEntry::default() };
     let (told, events) = std::sync::mpsc::channel();
-    let wal = Wal::start(directory, opened.log, move |event| drop(told.send(event))).unwrap();
+    let wal = Wal::start(directory, opened.log, move |event| drop(told.send(event)), drop).unwrap();
     wal.write(PersistId(1), WalBatch { entries: vec![entry], ..WalBatch::default() });
     wal.close();
     assert_eq!(events.recv(), Ok(Event::Persisted(PersistId(1))));

@@ -70,7 +70,7 @@ impl Member {
         }
         let state = RefCell::new((self, (rounds > 0).then_some(sender), rounds));
         let failed = RefCell::new(None);
-        run(&directory, &mut opened.log, &queue, &|event| {
+        run(&directory, &mut opened.log, &queue, &drop, &|event| {
             let (member, sender, left) = &mut *state.borrow_mut();
             match event {
                 Event::Persisted(id) => {
@@ -171,7 +171,7 @@ impl Member {
         sender.send(Saving { index, term, state: Box::new(move || state) }).unwrap();
         drop(sender);
         let saved = RefCell::new(None);
-        save(directory, &queue, &|event| match event {
+        save(directory, &queue, &drop, &|event| match event {
             Event::SnapshotSaved { index, term } => *saved.borrow_mut() = Some(SnapshotMark { index, term }),
             Event::SnapshotFailed => {}
             other => panic!("saving tells {other:?}"),

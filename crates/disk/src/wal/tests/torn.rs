@@ -176,7 +176,7 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
     let send = move |index| sender.send((PersistId(index), batch(index, 10_000))).unwrap();
     send(2);
     let (send, events) = (RefCell::new(Some(send)), RefCell::new(Vec::new()));
-    run(&case.directory, &mut log, &queue, &|event| {
+    run(&case.directory, &mut log, &queue, &drop, &|event| {
         let has_waited = events.borrow().contains(&Event::Reserve(0));
         match event {
             Event::Reserve(0) => case.disk.make_room(),
