@@ -214,10 +214,10 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
         }
     }
     let (ours, added, own) = (median(ours), median(added), median(own));
-    report.time("a pod of one container, from its creation until it is Ready, half", ours, Target::None);
-    report.time("  of that the Engine had nothing to do, half", added, Target::AtMost(10.0));
+    report.time("a pod of one container, from its creation until it is Ready, median", ours, Target::None);
+    report.time("  of that the Engine was idle, median", added, Target::AtMost(10.0));
     report.figure("  requests to the Engine", asked as f64 / STARTS as f64, "a pod", Target::None);
-    report.time("  two containers created and started by the Engine's four calls alone, half", own, Target::None);
+    report.time("  two containers created and started by the Engine's four calls alone, median", own, Target::None);
     Ok(())
 }
 

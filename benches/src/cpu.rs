@@ -152,7 +152,7 @@ async fn answers(report: &mut Report, cluster: &Cluster) -> anyhow::Result<()> {
     let spun = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     ensure!(spun > 0.0, "no guest spins");
     for (when, measured) in [("nothing runs", &idle), ("every core spins", &busy)] {
-        let what = format!("a small object read over TLS while {when}: half within");
+        let what = format!("a small object read over TLS while {when}: median");
         report.time(&what, measured.quantile(0.5), Target::None);
         report.time("  99 % within", measured.quantile(0.99), Target::None);
     }

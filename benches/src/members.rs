@@ -253,7 +253,7 @@ fn compare(report: &mut Report, clients: usize, ours: &Measured, theirs: &Measur
     report.figure(&what, ours.rate, "/s", Target::None);
     report.figure("  three members of etcd", theirs.rate, "/s", Target::None);
     report.figure("  ratio", ours.rate / theirs.rate, "", Target::AtLeast(1.0));
-    report.time("  half of them within", ours.quantile(0.5), Target::None);
+    report.time("  their median", ours.quantile(0.5), Target::None);
     report.time("  99 % within", ours.quantile(0.99), Target::None);
     report.time("  99 % of etcd's within", theirs.quantile(0.99), Target::None);
     let ratio = ours.quantile(0.99).as_secs_f64() / theirs.quantile(0.99).as_secs_f64();
@@ -366,7 +366,7 @@ async fn failover(report: &mut Report, members: &mut [Member]) -> anyhow::Result
     let count = members[0].api().json("GET", &format!("{CONFIG_MAPS}?limit=1"), &Value::Null).await?;
     let left = count["metadata"]["remainingItemCount"].as_u64().unwrap_or(0);
     report.figure("objects in the store", left as f64, "", Target::AtLeast(OBJECTS as f64));
-    report.time("a leader is killed, the next write is answered: half within", measured.quantile(0.5), Target::None);
+    report.time("a leader is killed, the next write is answered: median", measured.quantile(0.5), Target::None);
     report.time("  99 % within", measured.quantile(0.99), Target::AtMost(500.0));
     Ok(())
 }

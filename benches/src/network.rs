@@ -368,7 +368,7 @@ async fn services(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
     }
     let measured = Measured::new(0.0, times);
     let what = format!("{SERVICES} services, {} endpoints: a change is on all three members", SERVICES * ENDPOINTS);
-    report.time(&format!("{what}, half"), measured.quantile(0.5), Target::None);
+    report.time(&format!("{what}, median"), measured.quantile(0.5), Target::None);
     report.time("  99 % within, the write included", measured.quantile(0.99), Target::AtMost(100.0));
     let grown = after.iter().zip(before).map(|(after, before)| after.saturating_sub(before)).max().unwrap_or(0);
     report.figure(

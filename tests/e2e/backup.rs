@@ -24,7 +24,7 @@ fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
     fs::rename(cluster.data_dir(), cluster.directory().join("burnt")).unwrap();
 
     let inspected = cluster.coracle(&["snapshot", "inspect", "a.backup"]).ok();
-    for line in ["Revision:", "Index:", "Term:", "Saved at:", "Cluster:", "configmaps", "Every checksum is right."] {
+    for line in ["Revision:", "Index:", "Term:", "Saved at:", "Cluster:", "configmaps", "All checksums are valid."] {
         assert!(inspected.contains(line), "{line}: {inspected}");
     }
     let restored = cluster.coracle(&["snapshot", "restore", "a.backup", "--data-dir", "data"]).ok();
@@ -53,7 +53,7 @@ fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
     let unforced = cluster.coracle(&["recover", "--data-dir", "data"]).fails();
     assert!(unforced.contains("--force-new-cluster"), "{unforced}");
     let recovered = cluster.coracle(&recover).ok();
-    assert!(recovered.starts_with("Member 2 goes on alone, with everything up to entry "), "{recovered}");
+    assert!(recovered.starts_with("Member 2 continues alone, with everything up to entry "), "{recovered}");
     cluster.start(&["--nodes", "0", "--listen", &address]);
     assert_eq!(cluster.kubectl("get configmaps -o name"), "configmap/kept\nconfigmap/kube-root-ca.crt\n");
     check_watches_begin_anew(&cluster, seen);

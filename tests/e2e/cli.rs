@@ -36,7 +36,7 @@ fn one_command_brings_the_example_up_and_another_down_and_all_comes_back() {
     assert_eq!(cluster.signal("INT").code(), Some(0), "Ctrl-C is no failure: {}", cluster.output());
     images_can_be_managed_without_a_cluster(&cluster);
     let rotated = cluster.coracle(&["keys", "rotate", "--data-dir", "data"]).ok();
-    assert_eq!(rotated, "The data in data is sealed with a new key.\n");
+    assert_eq!(rotated, "The data in data is encrypted with a new key.\n");
     cluster.start(&[]);
     comes_back(&cluster, &before);
     let down = cluster.coracle(&["down", "--data-dir", "data", "--kubeconfig", "kubeconfig"]).ok();
@@ -48,7 +48,7 @@ fn one_command_brings_the_example_up_and_another_down_and_all_comes_back() {
     comes_back(&cluster, &before);
     assert_eq!(cluster.signal("TERM").code(), Some(0));
     let refused = cluster.coracle(&["down", "--data-dir", "data", "--delete-data"]).fails();
-    assert_eq!(refused, "error: nothing was done; say --yes to delete data without being asked\n");
+    assert_eq!(refused, "error: nothing was done; pass --yes to delete data without confirmation\n");
     cluster.coracle(&["down", "--data-dir", "data", "--delete-data", "--yes"]).ok();
     assert!(!cluster.data_dir().exists());
 }
@@ -98,7 +98,7 @@ fn a_second_up_applies_and_leaves(cluster: &Cluster) {
     let up = || cluster.coracle(&["up", "--data-dir", "data", "-f", "more.yaml"]).ok();
     let mask = Mask::new().name(&cluster.address(), "ADDRESS").name(&cluster.ip().to_string(), "HOST");
     expect![[r"
-        The cluster runs already, at https://ADDRESS.
+        The cluster is already running at https://ADDRESS.
         configmap/more created
         Service express-api: http://HOST:30080
     "]]

@@ -351,7 +351,7 @@ fn teammates(cluster: &User) {
         "Error from server (Forbidden): nodes is forbidden: User \"jane\" cannot list resource \"nodes\" in API group \"\" at the cluster scope\n"
     );
     let again = cluster.coracle(&["user", "add", "jane"]).fails();
-    assert_eq!(again, "error: jane.kubeconfig is there already; name another file with --output\n");
+    assert_eq!(again, "error: jane.kubeconfig already exists; name another file with --output\n");
 
     let said = cluster.coracle(&["user", "add", "joe", "--namespace", "joes"]).ok();
     assert!(said.contains("the namespace joes, which enforces the Pod Security level baseline"), "{said}");

@@ -25,7 +25,7 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     let up = format!("up -d --data-dir data --docker off --host-network off --listen {}:0", user.ip());
     assert!(coracle(&format!("{up} -f absent.yaml")).fails().starts_with("error: cannot read absent.yaml"));
     assert!(coracle(&up).ok().contains("Coracle runs in the background"));
-    assert!(coracle(&up).ok().starts_with("The cluster runs already"));
+    assert!(coracle(&up).ok().starts_with("The cluster is already running"));
 
     std::fs::write(user.path("web.wasm"), coracle_cli::BUILTIN_IMAGES[0].1).expect("a file is written");
     let run = "run web.wasm --port 3000 --replicas 2 -e GREETING=Ahoy -e DB_HOST=db -e DB_USER=express -e DB_PASSWORD=correct-horse";

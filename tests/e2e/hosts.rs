@@ -218,7 +218,7 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
     };
     eventually("the others are missed", || {
         let ran = machines.hosts.run_on(0, &machines.members[0], &["members"]);
-        if ran.stdout.contains("No member leads") { Ok(()) } else { Err(ran) }
+        if ran.stdout.contains("The cluster has no leader") { Ok(()) } else { Err(ran) }
     });
     let nobody = join(0, "10.88.0.99:6443");
     assert!(nobody.fails().contains("no other member is found at"), "an address where nobody is");

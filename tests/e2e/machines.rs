@@ -271,10 +271,10 @@ fn a_token_that_does_not_hold_lets_nobody_in_and_says_why() {
         refused
     };
     let good = token(&cluster);
-    assert!(join("secret").contains("the join token is not one"));
-    assert!(join(&token(&other)).contains("is not the cluster that the token is for"), "nothing is sent to another");
+    assert!(join("secret").contains("the join token is malformed"));
+    assert!(join(&token(&other)).contains("is not the token's cluster"), "nothing is sent to another");
     let (head, _) = good.rsplit_once('.').expect("a token has a dot");
-    assert!(join(&format!("{head}.0000000000000000")).contains("nobody here knows it"));
+    assert!(join(&format!("{head}.0000000000000000")).contains("it is unknown"));
     let short = cluster.coracle(&["token", "create", "--ttl", "1s"]).ok().trim().to_owned();
     eventually("the token expires", || {
         let list = cluster.coracle(&["token", "list"]).ok();
@@ -283,10 +283,10 @@ fn a_token_that_does_not_hold_lets_nobody_in_and_says_why() {
     assert!(join(&short).contains("it expired at"));
     let once = cluster.coracle(&["token", "create", "--uses", "1", "--description", "for one"]).ok().trim().to_owned();
     let member = cluster.joined(&once, &[]);
-    assert!(join(&once).contains("it was used as often as it may be"));
+    assert!(join(&once).contains("it has no uses left"));
     assert!(!cluster.coracle(&["token", "list"]).ok().contains(&once), "no secret is shown");
     cluster.coracle(&["token", "revoke", &good]).ok();
-    assert!(join(&good).contains("nobody here knows it"));
+    assert!(join(&good).contains("it is unknown"));
     drop(member);
     // A join token gives no access to data, neither as a bearer token nor through its Secret.
     let (_, credential) = good.rsplit_once("::").expect("a token has two parts");

@@ -47,7 +47,7 @@ fn any_member_answers_and_any_of_them_may_lead() {
     assert!(maps.contains("configmap/without-one"), "{maps}");
     announced("back");
     let unknown = cluster.coracle(&["members", "transfer-leader", "9"]).fails();
-    assert_eq!(unknown, "error: there is no such member; `coracle members` shows those that there are\n");
+    assert_eq!(unknown, "error: there is no such member; `coracle members` lists them\n");
 }
 
 fn stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another() {
@@ -64,7 +64,10 @@ fn up_and_down_find_a_process_whose_first_member_is_stopped() {
     let mut cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
     cluster.coracle(&["members", "stop", "1"]).ok();
     let again = cluster.coracle(&["up", "--data-dir", "data"]).ok();
-    assert!(again.starts_with(&format!("The cluster runs already, at https://{}.", servers(&cluster)[1])), "{again}");
+    assert!(
+        again.starts_with(&format!("The cluster is already running at https://{}.", servers(&cluster)[1])),
+        "{again}"
+    );
     assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
     assert!(cluster.ended().success());
 }

@@ -211,7 +211,7 @@ fn a_member_outlives_a_failed_invitation() {
     cluster.signal("INT");
     std::fs::create_dir(cluster.data_dir().join("invitation.token")).expect("a folder takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
-    assert!(cluster.output().contains("No invitation was made"), "{}", cluster.output());
+    assert!(cluster.output().contains("No join token was created"), "{}", cluster.output());
 }
 
 fn a_service_prints_no_token() {

@@ -53,7 +53,7 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
             eventually("the new version says what it understands", || says(&members[0], upgraded, old + 1));
             assert_eq!(uses(&members[0]), old, "nothing new is used while an old version has to understand it");
             let told = members[2].coracle(&["members"]).ok();
-            let line = format!("What is new in feature level {} is not used before these are upgraded: ", old + 1);
+            let line = format!("The cluster uses feature level {} only after these members are upgraded: ", old + 1);
             assert!(told.contains(&line), "{told}");
         }
     }

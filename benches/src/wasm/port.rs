@@ -190,7 +190,7 @@ pub(super) async fn starts(report: &mut Report) -> anyhow::Result<()> {
     }
     let measured = Measured::new(0.0, times);
     let micros = |share| measured.quantile(share).as_secs_f64() * 1e6;
-    let what = "from StartContainer to a guest's first write, code cached: half within";
+    let what = "from StartContainer to a guest's first write, code cached: median";
     report.figure(what, micros(0.5), "us", Target::AtMost(100.0));
     report.figure("  99 % within", micros(0.99), "us", Target::AtMost(1000.0));
     Ok(())

@@ -13,7 +13,7 @@ pub(crate) use everyday::{Background, Output, Run, Service, Shell, Status, Why};
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version, arg_required_else_help = true)]
 pub(crate) struct Args {
-    /// How the program's own log is written; RUST_LOG says what is in it.
+    /// The format of Coracle's own log; RUST_LOG selects its lines
     #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
     #[command(subcommand)]
@@ -31,20 +31,20 @@ pub(crate) enum LogFormat {
 pub(crate) enum Command {
     /// Start a cluster on this machine and keep it running until Ctrl-C
     Up(Up),
-    /// Make this machine one more member of a cluster, and keep it running until Ctrl-C
+    /// Join this machine to a cluster and keep it running until Ctrl-C
     Join(Join),
     /// Create, list and revoke the tokens that let machines join
     Token(Token),
     /// Stop Coracle on this machine and keep its state
     Down(Down),
-    /// Start the cluster with the machine, by systemd
+    /// Run the cluster as a systemd service
     #[command(subcommand)]
     Service(Service),
     /// Serve a WebAssembly file or an image, and print its address
     Run(Run),
     /// Show members, nodes, pods in trouble, addresses, disk and certificates
     Status(Status),
-    /// Explain why a pod, workload, Service, claim or node is not well
+    /// Explain why a pod, workload, Service, claim or node is unhealthy
     Why(Why),
     /// Print the versions of this program and of the cluster
     Version(Which),
@@ -69,21 +69,21 @@ pub(crate) enum Command {
     Members(Members),
     /// Show or change the settings of the whole cluster
     Settings(Settings),
-    /// Write how kubectl reaches the cluster, by whichever member
+    /// Point the kubeconfig at a member of the cluster
     Kubeconfig(Kubeconfig),
     /// Give other users access
     User(User),
-    /// Rotate the key to the cluster's data on disk
+    /// Rotate the key that encrypts the cluster's data
     Keys(Keys),
     /// Back up and restore a cluster
     Snapshot(Snapshot),
-    /// Make a cluster of what is left when most members are lost for good
+    /// Start a new cluster from a survivor after the majority is lost
     Recover(Recover),
     /// Print the log of a container, earlier instances included
     Logs(Logs),
-    /// Open the cluster's page in the browser
+    /// Open the dashboard in the browser
     Dashboard(crate::command::dashboard::Dashboard),
-    /// What `up` has Docker Engine run where it may not change the machine's network itself
+    /// The privileged helper that changes the host's network when `up` may not
     #[command(hide = true)]
     HostNetworkHelper,
 }
@@ -102,15 +102,15 @@ pub(crate) struct Which {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Up {
-    /// A manifest, or a folder of *.yaml, *.yml and *.json: applied once the cluster runs
+    /// Apply this manifest, or a folder of *.yaml, *.yml and *.json, once the cluster runs
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
-    /// The address to serve the API at, and other members; the last one that this data directory had, or 127.0.0.1:6443
+    /// The address for the API and for other members; by default that of the last start, or 127.0.0.1:6443
     #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
-    /// The name of this member and its node, instead of the machine's; it is kept
+    /// The name of this member and its node; by default the host name. Later starts keep it
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// Notice a lost leader within 0.35 s instead of 1.2 s; set it on all members of a wired network
@@ -119,42 +119,42 @@ pub(crate) struct Up {
     /// The feature level that the program understands.
     #[arg(skip = coracle::FEATURE_LEVEL)]
     pub(crate) feature_level: u32,
-    /// Keep nothing: the cluster is gone when it stops
+    /// Keep the state in memory only; it is lost when the cluster stops
     #[arg(long, conflicts_with = "data_dir")]
     pub(crate) memory: bool,
-    /// 1 for a node on this machine, 0 for an API server and controllers alone
+    /// 1 runs a node on this machine; 0 runs only the API server and the controllers
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Node")]
     pub(crate) nodes: usize,
-    /// The most pods of the node: the kubelet's `maxPods`
+    /// The maximum number of pods on the node, like the kubelet's `maxPods`
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
     #[command(flatten)]
     pub(crate) pressure: Pressure,
-    /// How many members the cluster has, all in this process, to try out what the loss of one does: 1, 3, 5 or 7
+    /// Run 1, 3, 5 or 7 members in this process, to try out failover
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Whole cluster")]
     pub(crate) members: u64,
-    /// How long a node may be silent before it counts as gone, for the whole cluster: 2s to 1h; 50s unless it was set
+    /// How long a node may be silent before it counts as lost: 2s to 1h; 50s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) node_grace: Option<u64>,
-    /// How long pods stay bound to a node that is gone, for the whole cluster: up to 1d; 300s unless it was set
+    /// How long pods stay bound to a lost node: up to 1d; 300s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) pod_toleration: Option<u64>,
-    /// Refuse new `externalIPs` of Services to administrators, too, for the whole cluster
+    /// Refuse new `externalIPs` of Services to administrators, too
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Whole cluster")]
     pub(crate) deny_service_external_ips: Option<bool>,
-    /// The Pod Security level of namespaces without their own, for the whole cluster: privileged, baseline or restricted
+    /// The Pod Security level of namespaces without their own: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The size of all stored objects, for the whole cluster, such as 2Gi; `auto` is an eighth of the smallest member's memory
+    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
     #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
     pub(crate) store_quota: Option<u64>,
-    /// Nodes that only pretend: their pods are data
+    /// Add fake nodes, which report their pods as running but run nothing
     #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Node")]
     pub(crate) fake_nodes: usize,
-    /// Whether pods may be containers: `auto` and `off`, or the socket of a Docker Engine. `auto` is the usual socket on Linux
+    /// The Docker Engine for containers: `auto`, `off`, or the path of its socket. `auto` uses the default socket on Linux
     #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
     pub(crate) docker: Docker,
-    /// How registries are reached: mirrors, plain HTTP, extra authorities, in the form of k3s' registries.yaml
+    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate authorities
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -185,7 +185,7 @@ impl std::str::FromStr for Docker {
             "off" => Ok(Self::Off),
             path => match path.strip_prefix("unix://").unwrap_or(path) {
                 path if path.starts_with('/') => Ok(Self::At(path.into())),
-                _ => Err("`auto`, `off`, or the path of a socket".into()),
+                _ => Err("expected `auto`, `off`, or the absolute path of a socket".into()),
             },
         }
     }
@@ -195,14 +195,14 @@ impl std::str::FromStr for Docker {
 #[derive(Clone, Debug, ClapArgs)]
 #[command(next_help_heading = "Network")]
 pub(crate) struct Network {
-    /// Lead this machine and its containers to Services and pods by their addresses, by one nftables table and two routes that go with
-    /// the cluster: auto does so on Linux, as root or by a helper that Docker Engine runs
+    /// Route this machine and its containers to the addresses of Services and pods. `auto` installs one nftables table and two routes
+    /// while the cluster runs. It needs Linux, and root or Docker Engine
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,
-    /// Where Ingresses are served over HTTP, as soon as there is one: ADDR:PORT, or off; by default port 80 where node ports are
+    /// The address for Ingresses over HTTP: ADDR:PORT or off; by default port 80 at the address of the node ports
     #[arg(long, value_name = "WHERE", default_value = "", hide_default_value = true)]
     pub(crate) ingress_http: String,
-    /// The same over HTTPS, by default port 443
+    /// The address for Ingresses over HTTPS: ADDR:PORT or off; by default port 443
     #[arg(long, value_name = "WHERE", default_value = "", hide_default_value = true)]
     pub(crate) ingress_https: String,
     /// The addresses of pods instead of 10.42.0.0/16: /8 to /20, with a /24 for each node; the cluster keeps the range of its first start
@@ -243,59 +243,57 @@ pub(crate) enum HostNetwork {
 #[derive(Debug, ClapArgs)]
 #[command(next_help_heading = "Audit")]
 pub(crate) struct Audit {
-    /// Write down every request to this file, an Event of audit.k8s.io/v1 a line
+    /// Log every request to this file, as one Event of audit.k8s.io/v1 a line
     #[arg(id = "audit_log", long = "audit-log", value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// A Policy of audit.k8s.io/v1 that says how much of which request is written; without one the metadata of all
+    /// A Policy of audit.k8s.io/v1 that selects what is logged; by default the metadata of every request
     #[arg(id = "audit_policy", long = "audit-policy", value_name = "FILE", requires = "audit_log")]
     pub(crate) policy: Option<PathBuf>,
-    /// The size in MiB at which the next file is begun
+    /// The size in MiB at which the audit log rotates
     #[arg(id = "audit_maxsize", long = "audit-log-maxsize", value_name = "N", default_value_t = 100)]
     pub(crate) maxsize: u64,
-    /// How many older files are kept
+    /// How many rotated audit logs to keep
     #[arg(id = "audit_maxbackup", long = "audit-log-maxbackup", value_name = "N", default_value_t = 10)]
     pub(crate) maxbackup: usize,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Join {
-    /// Where any member of the cluster is reached
+    /// The address of any member of the cluster
     #[arg(value_name = "ADDR:PORT")]
     pub(crate) address: String,
-    /// What lets this machine in; `coracle token create` on a member gives one. A machine that is a member already needs none: it looks for the
-    /// others at the address, which helps where all of them have moved
+    /// The join token, from `coracle token create` on a member. An existing member needs none: it only looks for the others at the address
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<String>,
-    /// A file with the token, which then is in no list of processes; - is the standard input
+    /// Read the token from this file, so that `ps` does not show it; - is the standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Never vote: run pods and answer requests
+    /// Join without a vote; the member still runs pods and answers requests
     #[arg(long)]
     pub(crate) worker: bool,
-    /// The address at which the API is served, and where the others reach this member: by default that of its last start, and 0.0.0.0:6443 at
-    /// the first
+    /// The address for the API and for other members; by default that of the last start, or 0.0.0.0:6443
     #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
-    /// The name of this member and its node, instead of the machine's
+    /// The name of this member and its node; by default the host name
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// As the other members have it
+    /// Notice a lost leader within 0.35 s instead of 1.2 s; set it if the other members have it
     #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
-    /// 1 for a node on this machine, 0 for none
+    /// 1 runs a node on this machine; 0 runs none
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Node")]
     pub(crate) nodes: usize,
-    /// The most pods of the node: the kubelet's `maxPods`
+    /// The maximum number of pods on the node, like the kubelet's `maxPods`
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
     #[command(flatten)]
     pub(crate) pressure: Pressure,
-    /// Whether pods may be containers: `auto` and `off`, or the socket of a Docker Engine. `auto` is the usual socket on Linux
+    /// The Docker Engine for containers: `auto`, `off`, or the path of its socket. `auto` uses the default socket on Linux
     #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
     pub(crate) docker: Docker,
-    /// How registries are reached: mirrors, plain HTTP, extra authorities, in the form of k3s' registries.yaml
+    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate authorities
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -314,15 +312,15 @@ pub(crate) struct Token {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token, and print it alone
+    /// Create a join token and print it
     Create {
-        /// For how long it lets machines in: 90s, 30m, 24h or 7d
+        /// How long the token is valid, such as 90s, 30m, 24h or 7d
         #[arg(long, value_name = "TIME", default_value = "24h", value_parser = seconds)]
         ttl: u64,
-        /// How many machines it lets in; by default as many as come in time
+        /// How many machines may join with the token; by default any number
         #[arg(long, value_name = "N")]
         uses: Option<u64>,
-        /// What it is for
+        /// A note on the token's purpose
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         #[command(flatten)]
@@ -385,13 +383,13 @@ fn quota(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Settings {
-    /// How long a node may be silent before it counts as gone: 2s to 1h
+    /// How long a node may be silent before it counts as lost: 2s to 1h
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) node_grace: Option<u64>,
-    /// How long new pods stay bound to a node that is gone, where they say nothing of it: up to 1d
+    /// How long new pods without their own toleration stay bound to a lost node: up to 1d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) pod_toleration: Option<u64>,
-    /// How long a voter may be silent before a member without a vote takes its place: 5s to 30d
+    /// How long a voter may be silent before a member without a vote replaces it: 5s to 30d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) voter_silence: Option<u64>,
     /// Refuse new `externalIPs` of Services to administrators, too; other users always need a ClusterRole for them
@@ -400,7 +398,7 @@ pub(crate) struct Settings {
     /// The Pod Security level of namespaces without their own, except kube-system: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
+    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     pub(crate) store_quota: Option<u64>,
     #[command(flatten)]
@@ -409,10 +407,10 @@ pub(crate) struct Settings {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Kubeconfig {
-    /// The member to use: its id, its name, or an address of one; by default the one that was used
+    /// The id, name or address of the member to use; by default the current one
     #[arg(long, value_name = "MEMBER")]
     pub(crate) server: Option<String>,
-    /// Print a kubeconfig with the cluster alone, and change no file
+    /// Print a kubeconfig with only this cluster, and change no file
     #[arg(long)]
     pub(crate) print: bool,
     #[command(flatten)]
@@ -424,7 +422,7 @@ pub(crate) struct Down {
     /// Delete the cluster's data too, with the files of its claims
     #[arg(long)]
     pub(crate) delete_data: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short = 'y', long)]
     pub(crate) yes: bool,
     /// The cluster's context, where several clusters run on this machine
@@ -442,7 +440,7 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Give the node an image: a WebAssembly module or component, or what `docker save` wrote
+    /// Import an image into the node: a WebAssembly module or component, or an archive of `docker save`
     Import {
         /// The name that pods use
         name: String,
@@ -457,13 +455,13 @@ pub(crate) enum ImageCommand {
         name: String,
         /// The .wasm or .wat file
         file: PathBuf,
-        /// How registries are reached, in the form of k3s' registries.yaml; logins are those of docker
+        /// A file in the format of k3s' registries.yaml; logins come from Docker's configuration
         #[arg(long, value_name = "FILE")]
         registries: Option<PathBuf>,
     },
-    /// What an image is: its interfaces, its sizes
+    /// Show an image's interfaces and sizes
     Inspect {
-        /// Its name
+        /// The image's name
         name: String,
         #[command(flatten)]
         which: Which,
@@ -477,7 +475,7 @@ pub(crate) enum ImageCommand {
     /// Remove an image
     #[command(alias = "remove")]
     Rm {
-        /// Its name
+        /// The image's name
         name: String,
         #[command(flatten)]
         which: Which,
@@ -495,7 +493,7 @@ pub(crate) struct Members {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
-    /// Take a member out of the cluster for good; its pods are replaced
+    /// Remove a member permanently; controllers replace its pods
     Remove {
         #[command(flatten)]
         one: OneMember,
@@ -507,15 +505,15 @@ pub(crate) enum MembersCommand {
     Promote(OneMember),
     /// Stop a member
     Stop(OneMember),
-    /// Start a member again that was stopped in the process of `coracle up --members`
+    /// Restart a stopped member of `coracle up --members`
     Start(OneMember),
-    /// Let another member lead
+    /// Transfer the leadership to a member
     TransferLeader(OneMember),
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct OneMember {
-    /// Its id or name
+    /// The member's id or name
     pub(crate) member: String,
     #[command(flatten)]
     pub(crate) which: Which,
@@ -529,13 +527,13 @@ pub(crate) struct User {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Write a kubeconfig for a teammate, with a certificate of his own
+    /// Write a kubeconfig with a client certificate for a user
     Add(UserAdd),
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct UserAdd {
-    /// The user's name, as roles name him
+    /// The user's name, as role bindings use it
     pub(crate) name: String,
     /// The group that the user is in
     #[arg(short, long)]
@@ -543,7 +541,7 @@ pub(crate) struct UserAdd {
     /// Make the user the admin of this namespace, which is created if needed and gets the Pod Security level baseline
     #[arg(short, long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
-    /// For how many days
+    /// How many days the certificate is valid
     #[arg(long, value_name = "N", default_value_t = 365)]
     pub(crate) days: u32,
     /// The file to write, instead of NAME.kubeconfig
@@ -561,7 +559,7 @@ pub(crate) struct Keys {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
-    /// Make a new key and seal the data of a stopped cluster with it
+    /// Encrypt the data of a stopped cluster with a new key
     Rotate {
         /// The cluster's data directory
         #[arg(long, value_name = "DIR")]
@@ -579,33 +577,33 @@ pub(crate) struct Snapshot {
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the running cluster
     ///
-    /// The file holds every object, Secrets included, and the cluster's own keys. It is sealed: with the key to the cluster's data
-    /// (`up` keeps it in the configuration directory, `coracle/keys`), or with a passphrase. A restore needs that key or the passphrase.
+    /// The file holds every object, Secrets included, and the cluster's own keys. A passphrase encrypts it, or else the cluster's data
+    /// key, which `up` keeps in the configuration directory (`coracle/keys`). A restore needs that key or the passphrase.
     /// Keep a copy of the key apart from the backup.
     Save {
         /// The file to write
         file: PathBuf,
-        /// A file with a passphrase to seal the backup with, instead of the key to the cluster's data
+        /// Encrypt the backup with the passphrase in this file instead of the cluster's data key
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
         #[command(flatten)]
         which: Which,
     },
-    /// Check a backup and say what is in it
+    /// Verify a backup and summarize its contents
     Inspect {
         /// The backup
         file: PathBuf,
         #[command(flatten)]
         key: BackupKey,
     },
-    /// Begin a one-member cluster with a backup, on this machine or another
+    /// Create a one-member cluster from a backup, on any machine
     ///
-    /// Clients go on with the same kubeconfig, list again, and see no older state without noticing. The members that were saved must not
-    /// be started again: they would be another cluster with the same keys.
+    /// Clients keep their kubeconfig. Their watches expire, so they list again. Never restart the old members: they would form a
+    /// second cluster with the same keys.
     Restore {
         /// The backup
         file: PathBuf,
-        /// The data directory to make; it gets a key of its own
+        /// The data directory to create; it gets a new key
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
         #[command(flatten)]
@@ -617,7 +615,7 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, ClapArgs)]
 #[group(multiple = false)]
 pub(crate) struct BackupKey {
-    /// The key to the data of the cluster that was saved, or a copy; by default the file that it was in then
+    /// The data key of the saved cluster; by default the key file's path at the time of the backup
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     /// A file with the passphrase that the backup was saved with
@@ -625,17 +623,17 @@ pub(crate) struct BackupKey {
     pub(crate) passphrase_file: Option<PathBuf>,
 }
 
-/// The survivor must be stopped. It becomes a cluster of one member with everything that its log has; what only the lost members had
-/// is gone. They must not be started again with what they have.
+/// Stop the survivor first. It becomes a one-member cluster with its whole log. Writes that only the lost members had are gone. Never
+/// restart those members with their old data.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Recover {
-    /// Say that the other members are lost for good
+    /// Confirm that the other members are permanently lost
     #[arg(long, required = true)]
     pub(crate) force_new_cluster: bool,
     /// The survivor's data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Which member goes on, where several share the directory: by default the one with the newest log
+    /// The surviving member, if several share the directory; by default the one with the newest log
     #[arg(long, value_name = "ID")]
     pub(crate) member: Option<u64>,
 }
@@ -644,22 +642,22 @@ pub(crate) struct Recover {
 pub(crate) struct Logs {
     /// The pod
     pub(crate) pod: String,
-    /// The container, where the pod has several
+    /// The container, if the pod has several
     #[arg(short, long)]
     pub(crate) container: Option<String>,
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// Which instance: `first` is the first that failed, 1 the newest that has ended, up to 5
+    /// An earlier instance: `first` is the first that failed, and 1 to 5 count back from the latest that ended
     #[arg(long, value_name = "first|1..5")]
     pub(crate) instance: Option<String>,
-    /// Keep printing what comes
+    /// Keep printing new lines
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// A time in front of each line
+    /// Begin each line with its timestamp
     #[arg(long)]
     pub(crate) timestamps: bool,
-    /// At most so many lines from the end
+    /// Print only this many last lines
     #[arg(long)]
     pub(crate) tail: Option<u64>,
     #[command(flatten)]

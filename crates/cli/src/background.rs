@@ -33,7 +33,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     let stream = || output.as_ref().map_or_else(|| Ok(Stdio::null()), |file| file.try_clone().map(Stdio::from));
     let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
     command.args(arguments).arg("--unattended").stdin(input).stdout(stream()?).stderr(stream()?);
-    let mut child = command.spawn().context("cannot start the process for the background")?;
+    let mut child = command.spawn().context("cannot start the background process")?;
     let (mut line, mut failure) = (String::new(), None);
     let mut stop = std::pin::pin!(interrupted());
     loop {
@@ -73,7 +73,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             return Ok(());
         }
         if tokio::time::timeout(INTERVAL, stop.as_mut()).await.is_ok() {
-            bail!("the start goes on in process {}; its output is in {}", child.id(), path.display());
+            bail!("the start continues in process {}; its output is in {}", child.id(), path.display());
         }
     }
 }

@@ -64,7 +64,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Snapshot(snapshot) => snapshot::run(snapshot.command).await,
         Command::Token(token) => token::run(token.command).await,
         Command::User(user) => user::run(user.command).await,
-        Command::HostNetworkHelper => coracle::help_host_network().await.context("the helper ends"),
+        Command::HostNetworkHelper => coracle::help_host_network().await.context("the network helper failed"),
     }
 }
 

@@ -101,7 +101,7 @@ pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
                 Some((name, _)) => format!("the context {name:?} does not answer"),
                 None => format!("{} has no context of Coracle", path.display()),
             };
-            note(&format!("{why}: this is about the cluster of {}, at {}", data_dir.display(), here.server));
+            note(&format!("{why}: using the cluster of {}, at {}", data_dir.display(), here.server));
             return Ok(Some(here));
         }
     }
@@ -141,7 +141,7 @@ impl Connection {
     pub(crate) async fn why(&self, kind: &str, namespace: &str, name: &str) -> Result<coracle::why::Explanation> {
         let [kind, namespace, name] = [kind, namespace, name].map(encode);
         let answer = self.get(&format!("/coracle/v1/why?kind={kind}&namespace={namespace}&name={name}")).await?;
-        serde_json::from_value(answer).context("the answer is no explanation")
+        serde_json::from_value(answer).context("the server's answer is not an explanation")
     }
 
     /// Sends a request to the member that answered last. Tries another if the connection fails, because then nothing was sent.
@@ -194,11 +194,11 @@ impl Connection {
             if let Some(content_type) = content_type {
                 request = request.header(http::header::CONTENT_TYPE, content_type);
             }
-            request.body(Body::from(body.clone())).context("cannot make a request")
+            request.body(Body::from(body.clone())).context("cannot build the request")
         };
         let response = self.ask(request).await?;
         let code = response.status().as_u16();
-        let body = response.into_body().collect().await.context("the answer broke off")?;
+        let body = response.into_body().collect().await.context("the server's answer is incomplete")?;
         Ok((code, body.to_bytes().to_vec()))
     }
 
@@ -224,7 +224,7 @@ impl Connection {
     pub(crate) async fn stream(&self, path: &str, mut take: impl FnMut(&[u8]) -> bool) -> Result<()> {
         let request = || {
             let request = Request::builder().uri(path).header(USER_AGENT, AGENT);
-            request.body(Body::empty()).context("cannot make a request")
+            request.body(Body::empty()).context("cannot build the request")
         };
         let mut take_all = |data: &[u8]| Ok(take(data));
         self.receive(request, &mut take_all).await
@@ -239,7 +239,7 @@ impl Connection {
     ) -> Result<()> {
         let request = || {
             let request = Request::builder().method(Method::POST).uri(path);
-            request.body(Body::from(body.to_string().into_bytes())).context("cannot make a request")
+            request.body(Body::from(body.to_string().into_bytes())).context("cannot build the request")
         };
         let mut take_all = |data: &[u8]| take(data).map(|()| true);
         self.receive(request, &mut take_all).await
@@ -254,12 +254,12 @@ impl Connection {
         let code = response.status().as_u16();
         let mut body = response.into_body();
         if code != 200 {
-            let bytes = body.collect().await.context("the answer broke off")?.to_bytes();
+            let bytes = body.collect().await.context("the server's answer is incomplete")?.to_bytes();
             answer(code, &bytes)?;
             return Ok(());
         }
         while let Some(frame) = body.frame().await {
-            let frame = frame.context("the answer broke off")?;
+            let frame = frame.context("the server's answer is incomplete")?;
             if let Some(data) = frame.data_ref()
                 && !take(data)?
             {
@@ -278,14 +278,14 @@ pub(crate) fn host_of(server: &str) -> &str {
 
 /// A client of one member.
 fn client(server: &str, entry: &Entry) -> Result<Client> {
-    let uri = server.parse().with_context(|| format!("{server:?} is no address of a server"))?;
+    let uri = server.parse().with_context(|| format!("{server:?} is not a valid server URL"))?;
     let mut config = Config::new(uri);
     config.root_cert = Some(certificates(&entry.ca_certificate)?);
     config.auth_info = AuthInfo { token: Some(entry.token.clone().into()), ..AuthInfo::default() };
     config.connect_timeout = Some(Duration::from_secs(5));
     // kube would repeat a refused request for minutes, also a write whose outcome is unknown. The user needs the reason at once.
     config.default_retry = false;
-    Client::try_from(config).context("cannot make a client")
+    Client::try_from(config).context("cannot create an HTTP client")
 }
 
 /// Whether a request failed before anything of it was sent.

@@ -22,7 +22,7 @@ const MAIN_EXAMPLES: usize = 4;
 const EXAMPLES: &[(&str, &str)] = &[
     ("up -d", "Start a cluster in the background"),
     ("run hello.wasm", "Serve a WebAssembly program"),
-    ("status", "See how the cluster stands"),
+    ("status", "Show the cluster's status"),
     ("why deployment/hello", "Explain a failure"),
     ("up -f manifests/", "Start a cluster and apply a folder"),
     ("up --listen 0.0.0.0:6443", "Let other machines join"),
@@ -36,7 +36,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("logs web --instance first", "Read the first failure of a crash loop"),
     ("join 192.168.1.10:6443 --token TOKEN -d", "Join, and run in the background"),
     ("token create --ttl 10m --uses 1", "Invite one machine"),
-    ("members remove kitchen", "Give up a lost machine"),
+    ("members remove kitchen", "Remove a lost machine"),
     ("settings --node-grace 10s --pod-toleration 20s", "Replace a lost machine's pods sooner"),
     ("kubeconfig --server laptop", "Point kubectl at another member"),
     ("user add jane --group developers", "Write jane.kubeconfig"),

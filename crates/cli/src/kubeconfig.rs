@@ -458,7 +458,7 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
     let mut documents = yaml::parse_documents(&bytes).with_context(|| {
-        format!("repair the file, or name another with --kubeconfig: {} is no kubeconfig", path.display())
+        format!("repair the file, or name another with --kubeconfig: {} is not a kubeconfig", path.display())
     })?;
     match if documents.is_empty() { Value::Null } else { documents.swap_remove(0) } {
         Value::Null => {
@@ -466,7 +466,7 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
             Ok(empty.as_object().cloned().unwrap_or_default())
         }
         Value::Object(config) => Ok(config),
-        _ => bail!("repair the file, or name another with --kubeconfig: {} is no kubeconfig", path.display()),
+        _ => bail!("repair the file, or name another with --kubeconfig: {} is not a kubeconfig", path.display()),
     }
 }
 
@@ -476,7 +476,7 @@ fn put(config: &mut Map<String, Value>, name: &str, list: &str, field: &str, val
     if entry.is_null() {
         *entry = json!([]);
     }
-    let Some(items) = entry.as_array_mut() else { bail!("the kubeconfig's {list} is no list") };
+    let Some(items) = entry.as_array_mut() else { bail!("the kubeconfig's {list} is not a list") };
     items.retain(|item| item["name"] != name);
     if let Some(value) = value {
         let mut item = Map::new();

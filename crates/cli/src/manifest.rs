@@ -90,7 +90,7 @@ fn read_file(path: &Path, manifests: &mut Manifests) -> Result<()> {
                 }
             }
             object @ Value::Object(_) => manifests.objects.push(object),
-            _ => bail!("{} has a document that is no object", path.display()),
+            _ => bail!("{} has a document that is not an object", path.display()),
         }
     }
     // Report unusable objects before a cluster starts.

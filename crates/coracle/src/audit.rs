@@ -16,25 +16,25 @@ use crate::{Error, ErrorKind};
 const WAITING_MAX: usize = 4_096;
 /// How many bytes a file has before the next is begun (Kubernetes' example of `--audit-log-maxsize`).
 const FILE_BYTES: u64 = 100 << 20;
-/// How many older files are kept.
+/// How many rotated files the log keeps.
 const OLDER_FILES: usize = 10;
 
 /// Options of the audit log, which records HTTP requests as `audit.k8s.io/v1` Events, one JSON object a line.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct AuditOptions {
-    /// The file. Older ones are beside it, `FILE.1` the newest of them.
+    /// The log file. Rotated files lie beside it, and `FILE.1` is the newest.
     pub file: PathBuf,
     /// A `Policy` of `audit.k8s.io/v1`, as YAML or JSON. Without one the log has the metadata of every request (no bodies, so no Secrets).
     pub policy: Option<String>,
-    /// How many bytes the file has before the next one is begun.
+    /// The size in bytes at which the log rotates.
     pub file_bytes: u64,
-    /// How many older files are kept.
+    /// How many rotated files the log keeps.
     pub older_files: usize,
 }
 
 impl AuditOptions {
-    /// The metadata of every request, in this file and ten older ones of 100 MiB each.
+    /// Options that log the metadata of every request to this file, and keep ten rotated files of 100 MiB.
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self { file: file.into(), policy: None, file_bytes: FILE_BYTES, older_files: OLDER_FILES }
     }

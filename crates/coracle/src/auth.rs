@@ -43,7 +43,7 @@ impl Authenticator {
                 Ok((user, _)) => return Ok(user),
                 Err(why) => why,
             },
-            None => "nobody knows the token".into(),
+            None => "the token is unknown".into(),
         };
         tracing::debug!(%why, "a bearer token was refused");
         Err(Status::failure(401, Some(Reason::Unauthorized), "Unauthorized"))
@@ -59,7 +59,7 @@ impl Authenticator {
                 }
                 None => self.key.verify(&token).map_or(Value::Null, |claims| json!({ "claims": claims })),
             }),
-            other => Err(Status::internal(format!("nobody here carries out {other:?}"))),
+            other => Err(Status::internal(format!("this server does not support {other:?}"))),
         }
     }
 

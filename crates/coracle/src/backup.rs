@@ -27,19 +27,19 @@ const FIRST: MemberId = MemberId(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// The layout of the file.
+    /// The version of the file format.
     pub format: u8,
     /// When it was saved, RFC 3339.
     pub saved_at: String,
     /// The version of Coracle that saved it.
     pub version: String,
-    /// The original path of the key file that seals the backup; `None` for a passphrase.
+    /// The original path of the key file that encrypts the backup; `None` for a passphrase.
     pub key_file: Option<PathBuf>,
-    /// Which cluster: the uid of its namespace `kube-system`.
+    /// The cluster's identity: the uid of its namespace `kube-system`.
     pub cluster: String,
-    /// Which life of the cluster: empty for the first, another text after each restore or recovery.
+    /// An id that changes with each restore or recovery; empty before the first one.
     pub incarnation: String,
-    /// The state's revision: the `resourceVersion` of a list then.
+    /// The store's revision at the time of the backup.
     pub revision: u64,
     /// The index of the last entry of the log that is in the state.
     pub index: u64,
@@ -69,7 +69,7 @@ pub(crate) fn save(
 ///
 /// # Errors
 ///
-/// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open it.
+/// When the file is unreadable, not a backup, too new, damaged or truncated, or the key does not open it.
 pub fn inspect_backup(file: &Path, key: &BackupKey) -> Result<BackupSummary, Error> {
     read(file, key).map(|(summary, ..)| summary)
 }
@@ -80,7 +80,7 @@ pub fn inspect_backup(file: &Path, key: &BackupKey) -> Result<BackupSummary, Err
 ///
 /// # Errors
 ///
-/// As [`inspect_backup`], and when the directory is there already and not empty, or cannot be written.
+/// As [`inspect_backup`], and when the directory exists and is not empty, or cannot be written.
 pub fn restore_backup(
     file: &Path,
     key: &BackupKey,

@@ -311,7 +311,7 @@ impl Brain {
                 None => self.send(to, message),
             },
             Output::SendSnapshot { to, message, mark } => self.send_snapshot(to, message, mark),
-            Output::Installed(mark) => tracing::info!(index = mark.index, "the state of another member was taken over"),
+            Output::Installed(mark) => tracing::info!(index = mark.index, "installed another member's snapshot"),
             Output::Leader(leader) => self.waits.diary.leader_changed(self.id, leader, self.last_step.mono),
             Output::Membership(membership) => tracing::info!(member = self.id.0, ?membership, "the members changed"),
             Output::Outdated { cluster, own } => self.process.fail(format!(
@@ -421,8 +421,8 @@ impl Brain {
                         let _ = reply.send(());
                     }
                 }
-                Ok(Err(error)) => tracing::error!(%error, "the state of another member cannot be kept"),
-                Err(error) => tracing::error!(%error, "the state of another member cannot be read"),
+                Ok(Err(error)) => tracing::error!(%error, "cannot store another member's snapshot"),
+                Err(error) => tracing::error!(%error, "cannot decode another member's snapshot"),
             }
         });
     }

@@ -1,4 +1,4 @@
-//! The options of a cluster. How a cluster is started by them is in `start.rs`.
+//! The options of a cluster. `start.rs` starts a cluster from them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,16 +22,16 @@ mod version;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClusterClock {
-    /// The machine's.
+    /// The machine's clock.
     #[default]
     System,
     /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused clock
     /// (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
     ///
-    /// Such a cluster is in memory and has no socket, because a disk and a network know no virtual time. Its wall clock begins
+    /// Such a cluster is in memory and has no socket, because disks and networks do not follow virtual time. Its wall clock begins
     /// at 2026-01-01T00:00:00Z.
     ///
-    /// With `nodes(1)` it runs WebAssembly pods, too: guests share the caller's runtime, sleep on its clock, and draw from the seed.
+    /// With `nodes(1)` it runs WebAssembly pods, too: guests share the caller's runtime, sleep on its clock, and get random numbers from the seed.
     /// They run ten million instructions a second, so the node can probe, limit and stop a spinning guest. An hour of spinning takes
     /// minutes, and an idle hour takes milliseconds.
     Virtual,
@@ -40,7 +40,7 @@ pub enum ClusterClock {
 /// A WebAssembly image that a cluster's nodes have from the start.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// The name, as pods name it.
+    /// The name that pods use in `image`.
     pub name: String,
     /// The module or component, binary or text.
     pub bytes: Arc<[u8]>,
@@ -105,11 +105,11 @@ impl ClusterBuilder {
         self
     }
 
-    /// Joins the cluster of the member at this address (`HOST:PORT`), with a token from any member. It needs a directory of its own and
-    /// an address at which the others reach it ([`Self::data_dir`], [`Self::listen`]).
+    /// Joins the cluster of the member at this address (`HOST:PORT`), with a token from any member. The new member needs its own data
+    /// directory, and an address at which the others reach it ([`Self::data_dir`], [`Self::listen`]).
     ///
-    /// A directory that is a member's already is that member again. It then also looks for the other members at the address, which helps where
-    /// all of them have moved; the token may be empty.
+    /// If the directory already holds a member, that member restarts and the token may be empty. It also looks for the other members
+    /// at the address, which helps when all of them have moved.
     #[must_use]
     pub fn join(mut self, address: impl Into<String>, token: impl Into<String>) -> Self {
         let worker = self.join.take().is_some_and(|join| join.worker);
@@ -117,7 +117,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Joins without ever asking for a vote: the member runs pods and answers requests.
+    /// Joins as a member that never votes. It still runs pods and answers requests.
     #[must_use]
     pub fn worker(mut self) -> Self {
         let join =
@@ -126,15 +126,16 @@ impl ClusterBuilder {
         self
     }
 
-    /// The member's name, which its node has, too; by default the machine's. It is kept in the directory: later starts do not change it.
+    /// The name of the member and of its node. The default is the host name, or `coracle` in memory. The data directory keeps the name
+    /// of the first start.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// How long a node may be silent before it counts as gone, 2 seconds to an hour; 50 seconds by default, as in Kubernetes. It is a
-    /// setting of the whole cluster, and stays.
+    /// How long a node may be silent before it counts as lost: 2 seconds to an hour, and 50 seconds by default, as in Kubernetes. The
+    /// setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn node_grace(mut self, grace: Duration) -> Self {
         self.cluster_settings.insert("nodeGraceSeconds".into(), grace.as_secs().into());
@@ -173,8 +174,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// How long a start may take before it is given up; 30 seconds by default. A member of several machines waits for more than half
-    /// of them.
+    /// How long [`Self::start`] waits before it fails; 30 seconds by default. In a cluster of several machines it waits for a majority of the voters.
     #[must_use]
     pub fn start_timeout(mut self, timeout: Duration) -> Self {
         self.start_timeout = Some(timeout);
@@ -213,17 +213,17 @@ impl ClusterBuilder {
         self
     }
 
-    /// Keeps the state in this directory, which is made when it is not there; without it the cluster is in memory.
+    /// Keeps the state in this directory, and creates it if needed. Without a directory the cluster is in memory.
     #[must_use]
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(directory.into());
         self
     }
 
-    /// Puts the key to a new data directory's contents into this directory instead of beside the data.
+    /// Keeps the encryption key of a new data directory in this directory instead of beside the data.
     ///
-    /// The key seals the log, snapshots, node checkpoints and private keys (AES-256-GCM). A copy of the data directory alone is
-    /// unreadable. Container logs and images are not sealed.
+    /// The key encrypts the log, snapshots, node checkpoints and private keys (AES-256-GCM). A copy of the data directory alone is
+    /// unreadable. Container logs and images are not encrypted.
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.key_dir = Some(directory.into());
@@ -239,7 +239,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Serves HTTPS at this address; port 0 takes any free one. Without it there is no socket.
+    /// Serves the API over HTTPS at this address. Port 0 picks a free port. Without an address the cluster opens no socket.
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = Some(address);
@@ -253,7 +253,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Where everything that is drawn begins, uids and generated names included; by default another one each time.
+    /// Seeds the random generator for uids, generated names and timeouts, so that a run under virtual time repeats. The default is a
+    /// random seed. Keys and tokens never come from it.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
@@ -268,27 +269,27 @@ impl ClusterBuilder {
         self.definitions.push(match serde_json::to_value(definition) {
             Ok(serde_json::Value::String(yaml)) => Ok(yaml),
             Ok(value) => Ok(value.to_string()),
-            Err(error) => Err(format!("a CustomResourceDefinition is no JSON: {error}")),
+            Err(error) => Err(format!("a CustomResourceDefinition cannot be serialized as JSON: {error}")),
         });
         self
     }
 
-    /// Gives every node an image, built in: it is always there and need not be imported.
+    /// Adds a built-in WebAssembly image. Every node has it from the start, without an import.
     #[must_use]
     pub fn image(mut self, name: impl Into<String>, bytes: impl Into<Arc<[u8]>>) -> Self {
         self.images.push(Image { name: name.into(), bytes: bytes.into() });
         self
     }
 
-    /// Opens the node ports of Services on this address; without it, and without a listening address, they stay closed.
+    /// Opens the node ports of Services on this address. The default is the address of [`Self::listen`]; without either they stay closed.
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.node_port_address = Some(address);
         self
     }
 
-    /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 takes any free one ([`Cluster::dns_address`]). Pods have it without:
-    /// WebAssembly pods in the process, containers at the address of the Service `kube-dns`.
+    /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 picks a free port ([`Cluster::dns_address`]). Pods do not
+    /// need this option: WebAssembly pods resolve names in the process, and containers ask the Service `kube-dns`.
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.dns_address = Some(address);
@@ -311,14 +312,14 @@ impl ClusterBuilder {
         self
     }
 
-    /// Serves Ingresses over HTTP at this address, on every node, as soon as there is one.
+    /// Serves Ingresses over HTTP at this address, on every node. The socket opens with the first Ingress.
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
         self.ingress_http = Some(address);
         self
     }
 
-    /// Serves Ingresses over HTTPS at this address, on every node, as soon as there is one.
+    /// Serves Ingresses over HTTPS at this address, on every node. The socket opens with the first Ingress.
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
         self.ingress_https = Some(address);
@@ -327,7 +328,7 @@ impl ClusterBuilder {
 
     /// Gives the OpenAPI documents, and with them `kubectl explain`, descriptions of types and fields. The text has the form
     /// of [`coracle_api::openapi::DescriptionTable`]. The server calls the function when a client first reads such a
-    /// document. Without it they have none, because the texts of all kinds are a megabyte that few programs need.
+    /// document. By default the documents have no descriptions, because those take a megabyte and few programs need them.
     #[must_use]
     pub fn descriptions(mut self, text: fn() -> String) -> Self {
         self.descriptions = Some(text);
@@ -348,11 +349,11 @@ impl ClusterBuilder {
         self
     }
 
-    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket (mostly `/var/run/docker.sock`). The Engine may
-    /// start later: the node keeps trying, and reports the problem in a condition. Containers are removed when the cluster stops, and run
-    /// on when the process is killed: the next one takes them over.
+    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket (usually `/var/run/docker.sock`). The Engine may
+    /// start later: the node keeps trying, and reports the problem in a condition. The node removes its containers when the cluster
+    /// stops. They survive a kill of the process, and the next start adopts them.
     ///
-    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when its first image is no WebAssembly. The
+    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when its first image is not WebAssembly. The
     /// node checks its own store first, then Docker's, and then the registry. This is for Linux, as root.
     #[cfg(feature = "docker")]
     #[must_use]
@@ -370,8 +371,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// How nodes reach registries: mirrors, plain HTTP, authorities. Without it by HTTPS under their own names, and those on this machine by
-    /// HTTP. Under virtual time no registry is reached.
+    /// Configures how nodes reach registries: mirrors, plain HTTP and certificate authorities. By default nodes use HTTPS, and HTTP
+    /// for a registry on this machine. Under virtual time nodes contact no registry.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn registries(mut self, registries: crate::Registries) -> Self {
@@ -379,7 +380,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the cluster; when it returns the API server answers.
+    /// Starts the cluster, and returns when the API server answers.
     ///
     /// # Errors
     ///

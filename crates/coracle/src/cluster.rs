@@ -57,7 +57,7 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// A cluster to be set up.
+    /// A builder with the default options: in memory, one node, no socket.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder::default()
     }
@@ -153,7 +153,7 @@ impl Cluster {
         self.site.peers.network().is_some()
     }
 
-    /// The ids of the members that this process has, running or not.
+    /// The ids of this process's members, including stopped ones.
     pub fn members(&self) -> Vec<u64> {
         self.site.members().map(|id| id.0).collect()
     }
@@ -176,7 +176,7 @@ impl Cluster {
     }
 
     pub(crate) async fn until_bootstrapped(&self, timeout: Duration) -> ClusterResult<()> {
-        self.until(timeout, "the API server does not come up", start::is_bootstrapped).await
+        self.until(timeout, "the API server did not start", start::is_bootstrapped).await
     }
 
     async fn until(&self, timeout: Duration, what: &str, reached: impl FnMut(&View) -> bool) -> ClusterResult<()> {
@@ -194,26 +194,24 @@ impl Cluster {
         crate::claims::advice_for_removed(self.site.settings.data_dir.as_deref())
     }
 
-    /// The address that HTTPS is served at, when the cluster listens.
+    /// The API server's HTTPS address; `None` without [`ClusterBuilder::listen`].
     pub fn address(&self) -> Option<SocketAddr> {
         let addresses = self.site.addresses.read().expect(UNBROKEN);
         let running = self.members.read().expect(UNBROKEN);
         running.keys().find_map(|id| addresses.get(id)).or_else(|| addresses.values().next()).copied()
     }
 
-    /// The address that the cluster's DNS is served at, when [`ClusterBuilder::dns_address`] asked for one.
+    /// The address of the cluster's DNS server; `None` without [`ClusterBuilder::dns_address`].
     pub fn dns_address(&self) -> Option<SocketAddr> {
         *self.dns_address.lock().expect(UNBROKEN)
     }
 
-    /// Why this process cannot have the host's network ([`ClusterBuilder::host_network`]), as a sentence.
+    /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None` if nothing prevents it.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
         return self.site.privileged.missing();
         #[cfg(not(target_os = "linux"))]
-        return Some(
-            "only on Linux are containers and this machine led to Services and pods by their addresses".into(),
-        );
+        return Some("routes from this machine and its containers to Services and pods need Linux".into());
     }
 
     /// The bearer token of the user `admin`.
@@ -226,14 +224,13 @@ impl Cluster {
         &self.site.identity.authority.certificate
     }
 
-    /// The cluster's wall clock, by which its objects are stamped; under [`crate::ClusterClock::Virtual`] not the machine's.
+    /// The cluster's wall time, which the timestamps of objects use. Under [`crate::ClusterClock::Virtual`] it differs from the machine's.
     pub fn now(&self) -> SystemTime {
         let since = self.site.clock.now().wall.saturating_since(Timestamp::EPOCH);
         SystemTime::UNIX_EPOCH + since
     }
 
-    /// Makes a request as the user `admin` and waits for its whole answer. Watches and logs have answers without end: use a
-    /// client for these.
+    /// Makes a request as the user `admin` and waits for its whole answer. Watches and logs are streams, so they need a client instead.
     pub async fn request(&self, mut request: Request) -> Response {
         if request.user == UserInfo::default() {
             request.user = UserInfo::admin("admin");
@@ -292,7 +289,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When it has not within `timeout`, or when the kind is not served. After a timeout the error says whether the object exists,
+    /// When `timeout` passes first, or the kind is not served. After a timeout the error says whether the object exists,
     /// its status, why its pods do not run, and the last warnings among their Events.
     pub async fn wait_for(&self, object: &str, condition: &str, timeout: Duration) -> ClusterResult<()> {
         let parts: Vec<&str> = object.split('/').collect();
@@ -320,17 +317,17 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the bytes are no WebAssembly, the name is no image name, or the cluster has no node that runs WebAssembly.
+    /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that runs WebAssembly.
     pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
         self.site.images.import(name, bytes).map(|_| ()).map_err(|status| Error::api(&status))
     }
 
     /// Saves every acknowledged write into a new file that only this user may read. [`crate::restore_backup`] restores it on any
-    /// machine. It holds the cluster's keys, and is sealed with a passphrase or, without one, with the keys to the data directory.
+    /// machine. The file holds the cluster's keys. The passphrase encrypts it, or else the data directory's key.
     ///
     /// # Errors
     ///
-    /// When the file is there already or cannot be written, when a cluster in memory gets no passphrase, and when there is no leader.
+    /// When the file exists or cannot be written, an in-memory cluster gets no passphrase, or the cluster has no leader.
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
         let pieces = self.process().save(passphrase.map(str::to_owned)).await.map_err(|status| Error::api(&status))?;
         let path = file.to_owned();
@@ -353,12 +350,12 @@ impl Cluster {
         self.site.failure.get().map(String::as_str)
     }
 
-    /// Waits until the cluster is told to stop, or cannot go on ([`Self::failure`]).
+    /// Waits until a client stops the cluster, or the cluster fails ([`Self::failure`]).
     pub async fn stopped(&self) {
         self.site.shutdown.cancelled().await;
     }
 
-    /// Stops and starts members as clients ask (`coracle members stop`), for ever. The cluster refuses such requests unless a task runs
+    /// Stops and starts members when clients ask (`coracle members stop`), and never returns. The cluster refuses such requests unless a task runs
     /// this function.
     pub async fn take_orders(&self) {
         let mut orders = self.site.orders.1.lock().await;
@@ -376,10 +373,9 @@ impl Cluster {
         }
     }
 
-    /// Stops the nodes and the API server and waits until everything is written. State that is kept in a directory is all
-    /// there at the next start.
+    /// Stops the nodes and the API server and waits until everything is written. With a data directory, the next start has the whole state.
     ///
-    /// A node removes its containers first. It gets 75 seconds for that, and a warning in the log says if they were too few.
+    /// A node removes its containers first. After 75 seconds the shutdown logs a warning and continues.
     pub async fn shutdown(self) {
         let single = self.members.read().expect(UNBROKEN).values().next().map(|member| Arc::clone(&member.process));
         if let Some(process) = single.filter(|_| self.site.is_single()) {
@@ -413,17 +409,17 @@ fn client_of(process: Arc<Process>) -> kube::Client {
     kube::Client::new(service, "default")
 }
 
-/// How a member stands.
+/// A member's Raft status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberStatus {
     /// `leader`, `follower`, `candidate` or `learner`.
     pub role: String,
-    /// Its term.
+    /// The member's current term.
     pub term: u64,
-    /// The index up to which it knows the log to be decided.
+    /// The index of the last entry that the member knows to be committed.
     pub commit: u64,
-    /// The index up to which its state is.
+    /// The index of the last entry that the member has applied.
     pub applied: u64,
 }
 
@@ -443,21 +439,21 @@ impl std::fmt::Debug for ClusterMember<'_> {
 impl ClusterMember<'_> {
     fn process(&self) -> ClusterResult<Arc<Process>> {
         let members = self.cluster.members.read().expect(UNBROKEN);
-        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} does not run", self.id.0));
+        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} is not running", self.id.0));
         members.get(&self.id).map(|member| Arc::clone(&member.process)).ok_or_else(stopped)
     }
 
-    /// Whether it runs.
+    /// Whether the member is running.
     pub fn is_running(&self) -> bool {
         self.process().is_ok()
     }
 
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub fn is_leader(&self) -> bool {
         self.process().is_ok_and(|process| *process.replica.leads.borrow())
     }
 
-    /// The address that it serves HTTPS at, where the cluster listens.
+    /// The member's HTTPS address; `None` if the cluster does not listen.
     pub fn address(&self) -> Option<SocketAddr> {
         self.cluster.site.addresses.read().expect(UNBROKEN).get(&self.id).copied()
     }
@@ -466,7 +462,7 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When it does not run.
+    /// When the member is not running.
     #[cfg(feature = "client")]
     pub fn client(&self) -> ClusterResult<kube::Client> {
         Ok(client_of(self.process()?))
@@ -476,7 +472,7 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When it does not run.
+    /// When the member is not running.
     pub async fn request(&self, mut request: Request) -> ClusterResult<Response> {
         if request.user == UserInfo::default() {
             request.user = UserInfo::admin("admin");
@@ -484,13 +480,13 @@ impl ClusterMember<'_> {
         Ok(self.process()?.respond(request).await)
     }
 
-    /// How it stands.
+    /// The member's Raft status.
     ///
     /// # Errors
     ///
-    /// When it does not run.
+    /// When the member is not running.
     pub async fn status(&self) -> ClusterResult<MemberStatus> {
-        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} does not run", self.id.0));
+        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} is not running", self.id.0));
         let status = self.process()?.replica.status().await.ok_or_else(stopped)?;
         Ok(MemberStatus {
             role: format!("{:?}", status.role).to_lowercase(),
@@ -500,11 +496,11 @@ impl ClusterMember<'_> {
         })
     }
 
-    /// Asks that it leads, and waits until it does.
+    /// Transfers the leadership to this member, and waits until it leads.
     ///
     /// # Errors
     ///
-    /// When it does not run, or does not come to lead within ten seconds: it may be too far behind, or have no vote.
+    /// When the member is not running, or is not the leader after ten seconds. It may lag too far, or have no vote.
     pub async fn lead(&self) -> ClusterResult<()> {
         let process = self.process()?;
         process.replica.brain.send(Input::TransferLead(self.id)).await;
@@ -512,7 +508,7 @@ impl ClusterMember<'_> {
         let led = tokio::time::timeout(LEAD_WAIT, leads.wait_for(|leads| *leads)).await;
         match led {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Error::new(ErrorKind::Timeout, format!("member {} did not come to lead", self.id.0))),
+            _ => Err(Error::new(ErrorKind::Timeout, format!("member {} did not become the leader", self.id.0))),
         }
     }
 
@@ -538,8 +534,7 @@ impl ClusterMember<'_> {
         ended
     }
 
-    /// Stops it and waits until everything is written; before that another member leads, if this one does and another can. Nothing
-    /// happens when it does not run.
+    /// Stops the member and waits until everything is written. A leader first transfers its leadership if it can. Does nothing to a stopped member.
     pub async fn stop(&self) {
         if let Ok(process) = self.process() {
             process.replica.hand_over().await;
@@ -552,11 +547,11 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When it runs, its address is taken, its data cannot be used, or it does not hear of a leader in time.
+    /// When the member is already running, its address is in use, its data is unusable, or it finds no leader in time.
     pub async fn start(&self) -> ClusterResult<()> {
         let (cluster, id) = (self.cluster, self.id);
         if self.is_running() {
-            return Err(Error::new(ErrorKind::Invalid, format!("member {} runs already", id.0)));
+            return Err(Error::new(ErrorKind::Invalid, format!("member {} is already running", id.0)));
         }
         let ending = cluster.ending.lock().expect(UNBROKEN).remove(&id);
         if let Some(ending) = ending {
@@ -575,7 +570,7 @@ impl ClusterMember<'_> {
             Ok(Ok(())) => cluster.complete(id, listener).await,
             Ok(Err(_)) => Err(Error::new(ErrorKind::Stopped, format!("member {} was stopped", id.0))),
             Err(_) => {
-                let what = format!("member {} hears of no leader within {} s", id.0, CATCH_UP_WAIT.as_secs());
+                let what = format!("member {} found no leader within {} s", id.0, CATCH_UP_WAIT.as_secs());
                 Err(Error::new(ErrorKind::Timeout, what))
             }
         };
@@ -587,11 +582,11 @@ impl ClusterMember<'_> {
     }
 }
 
-/// The path that an object of a manifest is applied at; objects without a namespace go to `default`.
+/// The API path of a manifest's object. An object without a namespace goes to `default`.
 ///
 /// # Errors
 ///
-/// When it has no apiVersion, kind or name, or its kind is not built in.
+/// When the object lacks `apiVersion`, `kind` or a name, or its kind is not built in.
 pub fn object_path(object: &Value) -> ClusterResult<String> {
     path_in(&Registry::builtin(), object)
 }

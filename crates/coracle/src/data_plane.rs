@@ -124,8 +124,8 @@ pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     edge::start(site, member).await
 }
 
-/// Is the helper of another process of this program ([`crate::ClusterBuilder::host_network_helper`]): changes the host's network as the
-/// standard input says, until that ends.
+/// Runs the privileged helper of [`crate::ClusterBuilder::host_network_helper`]. It changes the host's network as its standard input
+/// commands, until that input ends.
 ///
 /// # Errors
 ///

@@ -15,19 +15,19 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The address to listen on cannot be had.
+    /// The listening address is in use, or this user may not bind it.
     Listen,
     /// The data directory cannot be used, or another process uses it.
     DataDirectory,
     /// The data directory is damaged or has a newer format.
     Corrupt,
-    /// A certificate or key cannot be made or read.
+    /// A certificate or key cannot be generated or read.
     Certificate,
     /// The container runtime cannot be started.
     Runtime,
-    /// An argument of the builder does not make sense.
+    /// An argument is invalid, or two options conflict.
     Invalid,
-    /// The API server refused: the message is its `Status`'s.
+    /// The API server refused a request. The message comes from its `Status`.
     Api,
     /// The cluster to join is unreachable, does not match the token, or refuses this machine.
     Join,
@@ -48,7 +48,7 @@ impl Error {
     }
 
     pub(crate) fn certificate(source: rcgen::Error) -> Self {
-        Self::new(ErrorKind::Certificate, "the cluster's certificates cannot be made").because(source)
+        Self::new(ErrorKind::Certificate, "cannot generate the cluster's certificates").because(source)
     }
 
     pub(crate) fn tls(source: &(impl fmt::Display + ?Sized)) -> Self {
@@ -56,7 +56,7 @@ impl Error {
     }
 
     pub(crate) fn randomness() -> Self {
-        Self::new(ErrorKind::Certificate, "the operating system gives no randomness")
+        Self::new(ErrorKind::Certificate, "cannot get random bytes from the operating system")
     }
 
     pub(crate) fn file(what: &str, path: &Path, source: std::io::Error) -> Self {

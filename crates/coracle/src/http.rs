@@ -457,7 +457,7 @@ mod tests {
         let other = outside(&cluster, "joe");
         assert_eq!(other("/api/v1/configmaps?watch=1").await.status(), 200);
         let zero = Cluster::builder().limits(Limits { streams: 0, ..Limits::default() }).start().await.unwrap_err();
-        assert_eq!(zero.to_string(), "a limit of zero would shut everybody out");
+        assert_eq!(zero.to_string(), "a limit of zero would refuse every client");
         cluster.shutdown().await;
     }
 

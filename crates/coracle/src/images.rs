@@ -20,13 +20,13 @@ pub(crate) fn is_archive(head: &[u8]) -> bool {
 /// An image in a node's store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
-    /// The name, as pods name it.
+    /// The name that pods use in `image`.
     pub name: String,
     /// `sha256:` and the digest of its bytes.
     pub digest: String,
     /// Its size in bytes.
     pub size: u64,
-    /// When it was imported, or made, RFC 3339; empty: it is built into the program.
+    /// The time of its import or build, RFC 3339; empty for an image that is built into the program.
     pub created: String,
     /// The runtime that stores and runs the image: `wasm` or `docker`.
     pub runtime: String,
@@ -36,19 +36,19 @@ pub struct ImageRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageDetails {
-    /// As a list has it.
+    /// The name, digest and size.
     #[serde(flatten)]
     pub record: ImageRecord,
-    /// The digest of the manifest that it was fetched by, where it was.
+    /// The digest of its manifest; `None` if the image did not come from a registry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
-    /// The kind of program, in words.
+    /// A description of the program's kind, such as a command or an HTTP service.
     pub world: String,
     /// The interfaces or functions that it exports.
     pub exports: Vec<String>,
     /// The interfaces that it imports.
     pub imports: Vec<String>,
-    /// The size of its compiled code in bytes; 0: it was not compiled yet, or is compiled in memory only.
+    /// The size of its compiled code in bytes; 0 if it is not compiled yet, or compiled only in memory.
     pub compiled_size: u64,
 }
 
@@ -367,7 +367,7 @@ pub struct ImageDirectory {
 }
 
 impl ImageDirectory {
-    /// Opens the store of a cluster's data directory; it is made when it is not there.
+    /// Opens the store of a cluster's data directory, and creates it if needed.
     ///
     /// # Errors
     ///
@@ -391,11 +391,11 @@ impl ImageDirectory {
         Err(no_store().into())
     }
 
-    /// Takes an image in: a WebAssembly module or component, binary or text.
+    /// Imports an image: a WebAssembly module or component, binary or text.
     ///
     /// # Errors
     ///
-    /// When the name is no image name, the bytes are no WebAssembly, or the disk fails.
+    /// When the name is invalid, the bytes are not WebAssembly, or the disk fails.
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, crate::Error> {
         if is_archive(bytes) {
             return Err(no_docker(name).into());
@@ -455,7 +455,7 @@ impl ImageDirectory {
 /// Why an archive is not taken in.
 fn no_docker(name: &str) -> Status {
     Status::bad_request(format!(
-        "the file for image {name:?} is an archive of containers' images: only a cluster that runs with a Docker Engine takes one"
+        "the file for image {name:?} is an archive of container images, which needs a cluster with Docker Engine"
     ))
 }
 

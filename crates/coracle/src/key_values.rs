@@ -170,7 +170,7 @@ async fn read(
     let view = process.view();
     match Bucket::of_pod(&view, pod, bucket)?.prepare(&process.options, &view, call, Rows::default())? {
         Prepared::Answer(answer) => Ok(answer),
-        Prepared::Write { .. } => Err(KeyValueError::Other("a read came to a write".into())),
+        Prepared::Write { .. } => Err(KeyValueError::Other("a read unexpectedly produced a write".into())),
     }
 }
 
@@ -209,7 +209,7 @@ async fn write(
             Err(refused) => return Err(KeyValueError::Other(format!("the write was refused: {refused}"))),
         }
     }
-    Err(KeyValueError::Other("others write the same key all the time; try again".into()))
+    Err(KeyValueError::Other("other clients keep writing the same key; try again".into()))
 }
 
 async fn propose(process: &Process, transaction: Transaction) -> Result<Result<(), Refused>, KeyValueError> {

@@ -42,12 +42,12 @@
 //! | `docker` | runs pods on Docker Engine; includes `wasm` |
 //! | `client` | provides an in-process `kube::Client` |
 
-#![cfg_attr(not(feature = "wasm"), allow(dead_code, reason = "what runtimes ask of their host is there without them"))]
+#![cfg_attr(not(feature = "wasm"), allow(dead_code, reason = "only runtimes call these parts of the host"))]
 #![cfg_attr(
     not(feature = "wasm"),
-    allow(clippy::unused_self, reason = "in place of a runtime is who says that it is missing")
+    allow(clippy::unused_self, reason = "without a runtime, these methods only report its absence")
 )]
-#![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only an Engine is waited for"))]
+#![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only calls to Docker Engine await"))]
 
 mod attendance;
 mod audit;
@@ -120,16 +120,16 @@ pub use coracle_engine::FEATURE_LEVEL;
 /// A level of Pod Security, for [`ClusterBuilder::pod_security`].
 pub use coracle_api::settings::PodSecurityLevel;
 
-/// How containers behave on fake nodes.
+/// The scripted behaviour of containers on fake nodes.
 pub use coracle_node::fake::Script;
 
-/// When a node reports pressure and evicts pods.
+/// The thresholds at which a node reports pressure and evicts pods.
 pub use coracle_node::EvictionThresholds;
 
-/// How a webhook answers in a test.
+/// The scripted answers of a webhook in a test.
 pub use coracle_apiserver::WebhookScript;
 
-/// The vocabulary of requests and objects, for programs that talk to the cluster without a client library.
+/// The types of requests and objects, for programs that talk to the cluster without a client library.
 pub use coracle_api as api;
 
 /// The answers of `/coracle/v1/why` and `/coracle/v1/status`.

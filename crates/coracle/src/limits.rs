@@ -12,9 +12,9 @@ const BODY_BYTES_MIN: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// How many requests are worked on at one time; more wait for their turn. Watches, logs and tunnels count until they begin only.
+    /// How many requests run at one time; further ones wait. Watches, logs and tunnels count only until their answer begins.
     pub requests: usize,
-    /// How many of these one client can have: less than all, so that there is always room for others.
+    /// How many requests of one client run at one time. Keep it below `requests`, so that other clients have room.
     pub requests_per_client: usize,
     /// How many more requests of one client wait. Beyond it the answer is 429 with `Retry-After`.
     pub waiting_per_client: usize,
@@ -24,7 +24,7 @@ pub struct Limits {
     pub rate_per_client: u32,
     /// How many watches, logs and tunnels are open at one time.
     pub streams: usize,
-    /// How many of these one client can have. A client also gets no further one while it has as many as are free.
+    /// How many streams one client may have. A client also gets no new stream while it holds as many as remain free.
     pub streams_per_client: usize,
     /// How many bytes the bodies of all requests in flight have, at least 16 MiB. A client may have as many bytes as remain free.
     /// Beyond that the answer is 429.
@@ -32,7 +32,7 @@ pub struct Limits {
     /// How many connections are open at one time. With the feature `wasm`, a quarter of the process's descriptors is the most.
     /// Further ones serve only `system:masters`, members and health checks.
     pub connections: usize,
-    /// How many of these can come from one address.
+    /// How many connections may come from one address.
     pub connections_per_address: usize,
     /// How long a client may stop reading a response or sending a request before the server closes its connection.
     pub stall: Duration,
@@ -70,10 +70,10 @@ impl Limits {
             self.rate_per_client as usize,
         ];
         if counts.contains(&0) || self.stall.is_zero() {
-            return Err("a limit of zero would shut everybody out".into());
+            return Err("a limit of zero would refuse every client".into());
         }
         if self.body_bytes < BODY_BYTES_MIN {
-            return Err("`body_bytes` must be at least 16 MiB, or the largest request finds no room".into());
+            return Err("`body_bytes` must be at least 16 MiB, so that the largest request fits".into());
         }
         Ok(())
     }

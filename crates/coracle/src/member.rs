@@ -98,7 +98,7 @@ pub(crate) struct Site {
 pub(crate) struct Member {
     pub(crate) id: MemberId,
     pub(crate) process: Arc<Process>,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub(crate) leads: watch::Receiver<bool>,
     brain: JoinHandle<()>,
     tasks: Vec<Task>,
@@ -387,7 +387,7 @@ pub(crate) async fn watched(name: &str, task: impl Future<Output = ()> + Send + 
     if let Err(error) = tokio::spawn(task).await
         && error.is_panic()
     {
-        fail(format!("a defect ended {name}, and the member with it; the first lines of its output say where"));
+        fail(format!("a panic ended {name} and stopped the member; the log says where"));
     }
 }
 
@@ -415,7 +415,7 @@ fn place(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     Ok(tokio::spawn(async move {
         if done.await.is_err() {
             // The member cannot continue without its brain. Its peers and its log still have every write.
-            process.fail("a defect stopped the member; the first lines of its output say where".into());
+            process.fail("a panic stopped the member; the log says where".into());
         }
     }))
 }

@@ -314,7 +314,7 @@ impl NodeLoop {
             }
             News::Runtime(node, event) if self.seats.contains_key(&node) => self.step(&node, Input::Runtime(event)),
             News::Runtime(node, event) if self.early.len() < EARLY_MAX => self.early.push((node, event)),
-            News::Runtime(node, _) => tracing::debug!(node, "a runtime tells of a node that is not here"),
+            News::Runtime(node, _) => tracing::debug!(node, "a runtime sent an event for an unknown node"),
             #[cfg(feature = "wasm")]
             News::Measured(node, supplies) => self.step(&node, Input::Measured(supplies)),
             News::Answer(node, id, response) => {

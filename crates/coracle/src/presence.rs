@@ -101,7 +101,7 @@ impl Presence {
         }
         seat.members = members;
         if let Err(error) = seat.write(directory) {
-            tracing::warn!(%error, "the list of members is not kept beside the log");
+            tracing::warn!(%error, "cannot save the list of members beside the log");
         }
     }
 

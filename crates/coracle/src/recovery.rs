@@ -18,19 +18,19 @@ use crate::{Error, ErrorKind, restart};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovered {
-    /// Which member it was.
+    /// The id of the surviving member.
     pub member: u64,
     /// The survivor's last log index. Later entries are lost.
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// The last entry that it knew to be decided. Entries between this and the last are kept: some may have been answered.
+    /// The survivor's commit index. Recovery also keeps the later entries, because the cluster may have acknowledged some of them.
     pub commit: u64,
     /// The time of the last entry, RFC 3339: later writes are lost.
     pub time: String,
     /// The revision that the cluster begins with.
     pub revision: u64,
-    /// Where the data of the other members of the same directory lies now.
+    /// The folder to which recovery moved the other members of the same directory.
     pub aside: Option<PathBuf>,
     /// Members of the same directory whose data could not be read, and why.
     pub unreadable: Vec<String>,
@@ -75,7 +75,7 @@ pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error
         survivors.retain(|survivor| survivor.id.0 == member);
     }
     let newest = survivors.into_iter().max_by_key(Survivor::last);
-    let none = || Error::new(ErrorKind::Invalid, format!("{} has no member that could go on", directory.display()));
+    let none = || Error::new(ErrorKind::Invalid, format!("{} has no member to recover", directory.display()));
     let survivor = newest.ok_or_else(none)?;
     let folder = survivor.folder.clone();
     let mut recovered = found(&whole, survivor)?;
@@ -88,7 +88,7 @@ pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error
 fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
     let directory = whole.folder(folder);
     let opened = restart::open(&directory, None, &StoreOptions::default())?;
-    let nothing = || Error::new(ErrorKind::Corrupt, format!("the log in {} has nothing", directory.path().display()));
+    let nothing = || Error::new(ErrorKind::Corrupt, format!("the log in {} is empty", directory.path().display()));
     let (id, coracle_engine::Restored { store, raft }) = opened.member.zip(opened.restored).ok_or_else(nothing)?;
     Ok(Survivor { folder: folder.to_owned(), id, log: opened.log, store, raft, directory })
 }
@@ -158,17 +158,17 @@ fn claims_of_others(view: &View, survivor: MemberId) -> Vec<String> {
     claims
 }
 
-/// Makes a new key to a data directory, seals everything with it, and forgets the keys before. The cluster must not run.
+/// Generates a new key for a data directory, encrypts everything with it, and deletes the old keys. The cluster must not run.
 ///
 /// # Errors
 ///
 /// When the directory is not a cluster's, is in use, or cannot be read or written. You can try again: the file keeps the old and new
-/// keys until everything is resealed.
+/// keys until everything is encrypted anew.
 pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     coracle_disk::rotate_keys(directory).map_err(Error::from)
 }
 
-/// Deletes a cluster's data directory and its keys, and nothing that is no such directory.
+/// Deletes a cluster's data directory and its keys. It refuses any other directory.
 ///
 /// # Errors
 ///
@@ -177,8 +177,8 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
     coracle_disk::delete_data(directory).map_err(Error::from)
 }
 
-/// Deletes the files that containers left in a cluster's data directory: they write as users whose files this process may not delete. The
-/// Docker Engine at this socket does it then. The cluster must not run.
+/// Deletes the files that containers left in a cluster's data directory. They may belong to other users, so the Docker Engine at this
+/// socket deletes them. The cluster must not run.
 ///
 /// # Errors
 ///

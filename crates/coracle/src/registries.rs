@@ -22,7 +22,7 @@ const HELPER_WAIT: Duration = Duration::from_secs(10);
 /// The name that docker's files have for its own registry.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
-/// How registries are reached.
+/// The mirrors, logins and certificate authorities for registries.
 #[derive(Clone, Debug, Default)]
 pub struct Registries(pub(crate) coracle_images::Registries);
 
@@ -177,7 +177,7 @@ impl Auth {
 ///
 /// # Errors
 ///
-/// When the name is invalid, the bytes are no WebAssembly, or the registry does not take them.
+/// When the name is invalid, the bytes are not WebAssembly, or the registry refuses them.
 pub async fn push_image(name: &str, bytes: &[u8], registries: &Registries) -> Result<String, Error> {
     let created = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let created = coracle_base::Timestamp::EPOCH + Duration::from_secs(created.as_secs());
@@ -215,7 +215,7 @@ fn docker_logins(image: &str) -> Vec<Login> {
     };
     let mut keyring = Keyring::default();
     if let Err(error) = keyring.add_docker_config(&text) {
-        tracing::warn!(error, "docker's configuration is not what it should be");
+        tracing::warn!(error, "docker's configuration is malformed");
     }
     let mut logins = keyring.logins(image);
     let Ok(canonical) = canonical_image_name(image) else { return logins };

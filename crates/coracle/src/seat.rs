@@ -72,20 +72,20 @@ impl Seat {
     }
 }
 
-/// Where the member of a data directory listened last: there the others look for it.
+/// The last listening address of a data directory's member. The other members look for it there.
 ///
 /// # Errors
 ///
-/// When the directory cannot be read, or says it in a way of a newer version.
+/// When the directory cannot be read, or has the format of a newer version.
 pub fn last_address(directory: &Path) -> Result<Option<SocketAddr>, Error> {
     Ok(Seat::read(directory)?.and_then(|seat| seat.listen))
 }
 
-/// The other members that the member of a data directory knew last, each as `NAME (ADDRESS:PORT)`.
+/// The other members as a data directory last recorded them, each as `NAME (ADDRESS:PORT)`.
 ///
 /// # Errors
 ///
-/// When the directory cannot be read, or says it in a way of a newer version.
+/// When the directory cannot be read, or has the format of a newer version.
 pub fn last_members(directory: &Path) -> Result<Vec<String>, Error> {
     let Some(seat) = Seat::read(directory)? else { return Ok(Vec::new()) };
     let others = seat.members.iter().filter(|record| record.id != seat.id && record.wants != Wants::Removed);

@@ -19,7 +19,7 @@ pub(crate) fn of(view: &View) -> ClusterSettings {
 pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSettings, Status> {
     let asked: Value = serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
     let known = serde_json::to_value(ClusterSettings::default()).unwrap_or_default();
-    let named = asked.as_object().ok_or_else(|| Status::bad_request("settings are an object"))?;
+    let named = asked.as_object().ok_or_else(|| Status::bad_request("the settings must be a JSON object"))?;
     if let Some(unknown) = named.keys().find(|name| known.get(name.as_str()).is_none()) {
         return Err(Status::bad_request(format!("there is no setting {unknown:?}")));
     }
@@ -37,7 +37,7 @@ pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSet
             return Ok(settings);
         }
     }
-    Err(Status::internal("the settings are changed by others at the same time; try again"))
+    Err(Status::internal("other clients keep changing the settings; try again"))
 }
 
 fn put(view: &View, settings: &ClusterSettings) -> Transaction {

@@ -199,10 +199,10 @@ pub(crate) fn name_of(options: &ClusterBuilder, id: MemberId) -> String {
 fn check(options: &ClusterBuilder) -> Result<(), Error> {
     let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
     let Ok(runtime) = Handle::try_current() else {
-        return invalid("a cluster is started within a tokio runtime");
+        return invalid("a cluster must start inside a tokio runtime");
     };
     if options.nodes.is_some_and(|nodes| nodes > 1) {
-        return invalid("a member has one node at most; more of them can be fake nodes");
+        return invalid("a member has at most one real node; use fake nodes for more");
     }
     options.limits.check().map_err(|why| Error::new(ErrorKind::Invalid, why))?;
     options.check_pod_range().and(fake_nodes::check(options)).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
@@ -211,11 +211,11 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
     }
     let members = options.members_or_one();
     if options.join.is_some() && (options.data_dir.is_none() || options.listen.is_none() || members != 1) {
-        return invalid("who joins a cluster is one member, with a directory and an address of its own");
+        return invalid("a join needs exactly one member, a data directory and a listening address");
     }
     if !(1..=MEMBERS_MAX).contains(&members) || members.is_multiple_of(2) {
         return invalid(
-            "a cluster has 1, 3, 5 or 7 members: an even number survives no more than the odd one below it",
+            "a cluster has 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it",
         );
     }
     if let Some(directory) = &options.data_dir {
@@ -224,7 +224,7 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
         let several = folders.filter(|folder| has_log(folder)).count() as u64;
         let is_single = has_log(directory);
         if (is_single && members > 1) || (several > 0 && (members == 1 || several != members)) {
-            let message = format!("{} holds a cluster of another number of members", directory.display());
+            let message = format!("{} holds a cluster with a different number of members", directory.display());
             return Err(Error::new(ErrorKind::DataDirectory, message));
         }
     }
@@ -232,13 +232,15 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
         return Ok(());
     }
     if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
-        return invalid("a cluster under virtual time needs a current_thread runtime: tokio's clock knows no other");
+        return invalid(
+            "a cluster under virtual time needs a current_thread runtime, because only that one can pause tokio's clock",
+        );
     }
     if options.data_dir.is_some() {
-        return invalid("a cluster under virtual time is in memory: a disk knows no virtual time");
+        return invalid("a cluster under virtual time must be in memory, because a disk does not follow virtual time");
     }
     if options.listen.is_some() {
-        return invalid("a cluster under virtual time has no socket: who connects would not share its time");
+        return invalid("a cluster under virtual time cannot listen, because its clients would not share its clock");
     }
     Ok(())
 }

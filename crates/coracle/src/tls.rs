@@ -237,9 +237,9 @@ pub(crate) struct UserCertificate {
     pub(crate) expires: Timestamp,
 }
 
-/// A key of one's own and the request for a certificate about it; both PEM.
+/// A private key and a certificate signing request for it, both PEM.
 pub struct CertificateRequest {
-    /// The private key, which leaves its owner's machine never.
+    /// The private key. It must not leave its owner's machine.
     pub key: String,
     /// The request.
     pub text: String,
@@ -252,7 +252,7 @@ impl std::fmt::Debug for CertificateRequest {
 }
 
 impl CertificateRequest {
-    /// A new key, and a request about it.
+    /// Generates a key and a signing request for it.
     ///
     /// # Errors
     ///

@@ -19,7 +19,8 @@ use crate::{Error, ErrorKind};
 const TOKEN_MAX: usize = 16 << 10;
 
 /// The message for a key of another type.
-const NOT_OURS: &str = "the key of ServiceAccount tokens is not one of P-256: no cluster ever ran with it, so begin with a new data directory";
+const NOT_OURS: &str =
+    "the key of ServiceAccount tokens is not a P-256 key; no cluster can have run with it, so use a new data directory";
 
 /// The key of a cluster's tokens.
 pub(crate) struct TokenKey {

@@ -52,7 +52,7 @@ impl Folders {
         if let Some(temporary) = self.temporary.get()
             && let Err(error) = self.remove(temporary.path().join(VOLUMES)).await
         {
-            tracing::warn!(%error, "the temporary volumes stay");
+            tracing::warn!(%error, "cannot remove the temporary volumes");
         }
     }
 

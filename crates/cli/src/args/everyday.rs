@@ -18,7 +18,7 @@ pub(crate) struct Status {
     /// Show the pods and Services of this namespace only
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
-    /// Print the answer as data
+    /// Print the answer as JSON or YAML
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub(crate) struct Why {
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// Print the answer as data
+    /// Print the answer as JSON or YAML
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]

@@ -57,7 +57,7 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
     note(&format!("The link works once, within {} minutes. It signs in {user} until {expires}.", link_seconds / 60));
     note("The browser warns about the certificate, unless it trusts the cluster's own authority.");
     if !dashboard.print && std::io::stdout().is_terminal() && !open(&link) {
-        note("No browser starts here: open the link yourself.");
+        note("Coracle cannot start a browser here. Open the link yourself.");
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ async fn connect(which: &Which) -> Result<Connection> {
         let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
         let mut config = config.with_context(|| format!("cannot use {}", path.display()))?;
         config.default_retry = false;
-        return Ok(Connection::inside(config.try_into().context("cannot make a client")?));
+        return Ok(Connection::inside(config.try_into().context("cannot create an HTTP client")?));
     }
     connection::connect(which).await
 }

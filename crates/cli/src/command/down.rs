@@ -30,7 +30,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         claims::warn("Deleting the data destroys the files of these claims:", &coracle::local_volumes(directory)?);
         let directory = directory.display();
         if !down.yes && !ask(&format!("Delete the cluster's data in {directory}?")) {
-            bail!("nothing was done; say --yes to delete {directory} without being asked");
+            bail!("nothing was done; pass --yes to delete {directory} without confirmation");
         }
     }
     if let Some(entry) = &running {
@@ -75,7 +75,7 @@ async fn until_gone(connection: &Connection) -> Result<()> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(STOP_WAIT, gone).await.context("the cluster was asked to stop and still answers")
+    tokio::time::timeout(STOP_WAIT, gone).await.context("the cluster still answers after the request to stop")
 }
 
 /// Deletes a data directory and its keys, and nothing that is not one.

@@ -32,7 +32,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             let found = match reach(&which).await? {
                 Some(connection) => {
                     let answer = connection.get(&format!("{PATH}?name={}", encode(&name))).await?;
-                    serde_json::from_value(answer).context("the answer is no image")?
+                    serde_json::from_value(answer).context("the server's answer is not an image record")?
                 }
                 None => store(&which)?.inspect(&name)?,
             };
@@ -67,13 +67,14 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
         let message = status["message"].as_str().unwrap_or("the server did not say why");
         anyhow::bail!("cannot import {}: {message}", file.display());
     }
-    imported(&serde_json::from_slice(&body).context("the answer is no image")?);
+    imported(&serde_json::from_slice(&body).context("the server's answer is not an image record")?);
     Ok(())
 }
 
 /// The images of a running member.
 pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> {
-    serde_json::from_value(connection.get(PATH).await?["images"].take()).context("the answer is no list of images")
+    serde_json::from_value(connection.get(PATH).await?["images"].take())
+        .context("the server's answer is not a list of images")
 }
 
 /// Removes an image and its compiled code from a running member.

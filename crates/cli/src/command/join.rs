@@ -26,7 +26,9 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         (None, Some(file)) => read(file)?,
         (None, None) if last.is_some() => String::new(),
         (None, None) => {
-            bail!("this machine is no member yet: join with a token, which `coracle token create` on a member gives")
+            bail!(
+                "this machine is not a member yet; get a token with `coracle token create` on a member, and pass it with --token"
+            )
         }
     };
     let how = up::Joining { address: join.address, token, worker: join.worker };

@@ -11,7 +11,7 @@ pub(crate) fn run(command: KeysCommand) -> Result<()> {
         KeysCommand::Rotate { data_dir } => {
             let directory = data_dir.map_or_else(connection::default_data_dir, Ok)?;
             coracle::rotate_keys(&directory)?;
-            say(&format!("The data in {} is sealed with a new key.", directory.display()));
+            say(&format!("The data in {} is encrypted with a new key.", directory.display()));
             Ok(())
         }
     }

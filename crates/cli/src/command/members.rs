@@ -79,7 +79,7 @@ async fn list(which: &Which) -> Result<()> {
     let members = list["members"].as_array().cloned().unwrap_or_default();
     if members.is_empty() {
         say(
-            "The cluster has one member. It can have others once it listens at an address that they reach: `coracle up --listen 0.0.0.0:6443`.",
+            "The cluster has one member. Other machines can join once it listens at an address that they reach: `coracle up --listen 0.0.0.0:6443`.",
         );
         return Ok(());
     }
@@ -89,9 +89,7 @@ async fn list(which: &Which) -> Result<()> {
         std::iter::once(titles).chain(members.iter().map(|member| row(member, commit))).collect();
     table(&rows);
     if !members.iter().any(|member| member["status"]["role"] == "Leader") {
-        say(
-            "No member leads: more than half of those that vote must run and reach each other. Until then nothing can be changed.",
-        );
+        say("The cluster has no leader and accepts no writes. A majority of the voters must run and reach each other.");
     }
     if let Some(line) = upgrade(&members, list["featureLevel"].as_u64()) {
         say(&line);
@@ -109,7 +107,7 @@ fn upgrade(members: &[Value], cluster: Option<u64>) -> Option<String> {
             return format!("All members understand feature level {newest}, which the cluster is about to use.");
         }
         let older = older.join(", ");
-        format!("What is new in feature level {newest} is not used before these are upgraded: {older}.")
+        format!("The cluster uses feature level {newest} only after these members are upgraded: {older}.")
     })
 }
 
@@ -144,8 +142,9 @@ fn text(value: &Value) -> String {
 }
 
 async fn transfer(id: u64, which: &Which) -> Result<()> {
-    let why =
-        format!("member {id} did not come to lead; `coracle members` shows whether it runs and how far it is behind");
+    let why = format!(
+        "member {id} did not become the leader; `coracle members` shows whether it runs and how far it is behind"
+    );
     change("transfer-leader", id, which, &why, |member| member["status"]["role"] == "Leader").await?;
     say(&format!("Member {id} leads."));
     Ok(())
@@ -192,7 +191,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     if warn_of_removal(&connection, id).await?
         && !yes
         && std::io::stdin().is_terminal()
-        && !terminal::ask(&format!("Remove member {id} for good?"))
+        && !terminal::ask(&format!("Remove member {id} permanently?"))
     {
         bail!("nothing was done");
     }
@@ -209,9 +208,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    say(&format!(
-        "Member {id} will be removed as soon as the others can do without it: more than half of the voters must run."
-    ));
+    say(&format!("Member {id} will be removed as soon as a majority of the voters runs."));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use crate::terminal::say;
 
 pub(crate) fn run(recover: &Recover) -> Result<()> {
     if !recover.force_new_cluster {
-        bail!("say --force-new-cluster when the other members are lost for good");
+        bail!("pass --force-new-cluster to confirm that the other members are permanently lost");
     }
     let directory = recover.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
     let recovered = coracle::recover(&directory, recover.member)?;
@@ -16,20 +16,20 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
         say(&format!("Not usable: {unreadable}"));
     }
     say(&format!(
-        "Member {} goes on alone, with everything up to entry {} of term {}, made at {}.",
+        "Member {} continues alone, with everything up to entry {} of term {}, made at {}.",
         recovered.member, recovered.index, recovered.term, recovered.time
     ));
     say(&format!(
-        "It knew entry {} to be decided; what is behind that was kept, because some of it may have been answered.",
+        "Its commit index was {}. It keeps the later entries too, because the cluster may have acknowledged some of them.",
         recovered.commit
     ));
-    say("What other members wrote later is lost. Do not start them again with the data that they have.");
+    say("Later writes of other members are lost. Do not restart those members with their old data.");
     super::claims::warn(
         "The only copy of these claims is on a lost member, so their pods cannot start:",
         &recovered.stranded,
     );
     if let Some(aside) = &recovered.aside {
-        say(&format!("The data of the other members lies in {}.", aside.display()));
+        say(&format!("The data of the other members is now in {}.", aside.display()));
     }
     say(&format!("Revisions begin at {}: clients list again.", recovered.revision));
     say(&format!("Start it: coracle up --data-dir {}", directory.display()));

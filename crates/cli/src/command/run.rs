@@ -255,6 +255,6 @@ mod tests {
         assert_eq!(connection::known_entry(&which).await.unwrap(), None);
         std::fs::write(path, "- a list").unwrap();
         let error = running_cluster(&which).await.unwrap_err().to_string();
-        assert!(error.ends_with("is no kubeconfig"), "{error}");
+        assert!(error.ends_with("is not a kubeconfig"), "{error}");
     }
 }

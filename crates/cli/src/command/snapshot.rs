@@ -23,7 +23,7 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
 
 async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Result<()> {
     if file.exists() {
-        bail!("{} is there already", file.display());
+        bail!("{} already exists", file.display());
     }
     let passphrase = passphrase_file.map(passphrase).transpose()?;
     let connection = connection::connect(which).await?;
@@ -39,10 +39,10 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Res
             say(&format!("Saved {objects} objects at revision {} to {}.", summary.revision, file.display()));
             say(&match &summary.key_file {
                 Some(key) => format!(
-                    "It is sealed with the key in {}: keep a copy of that elsewhere; without it nobody can restore the backup.",
+                    "It is encrypted with the key in {}: keep a copy of the key elsewhere; without it nobody can restore the backup.",
                     key.display()
                 ),
-                None => "It is sealed with the passphrase: without it nobody can restore the backup.".into(),
+                None => "It is encrypted with the passphrase: without it nobody can restore the backup.".into(),
             });
             Ok(())
         }
@@ -79,7 +79,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
     for (resource, count) in &summary.objects {
         say(&format!("  {resource:<52}{count}"));
     }
-    say("Every checksum is right.");
+    say("All checksums are valid.");
     Ok(())
 }
 
@@ -87,7 +87,7 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     let BackupSummary { revision, saved_at, .. } =
         coracle::restore_backup(file, &opened_by(key)?, data_dir, connection::key_dir().as_deref())?;
     say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));
-    say("Do not start again the members that were saved: they would be another cluster with the same keys.");
+    say("Do not restart the old members: they would form a second cluster with the same keys.");
     say(&format!("Start it: coracle up --data-dir {}", data_dir.display()));
     Ok(())
 }

@@ -28,7 +28,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         return Ok(());
     }
     let Overview { now, version, created, members, machine, nodes, pods, services, unread } =
-        serde_json::from_value(answer).context("the answer is no status")?;
+        serde_json::from_value(answer).context("the server's answer is not a status")?;
     let created = created.map(|created| format!(", created {}", relative(&created, &now))).unwrap_or_default();
     part("Cluster", [format!("Coracle {version} at {}{created}", connection.server())]);
     part("Members", members.iter().flat_map(|members| member_lines(members, machine.as_ref(), &now)));

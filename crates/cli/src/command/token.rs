@@ -33,7 +33,7 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
             let id = id_of(&token);
             let path = format!("{PATH}?id={id}");
             connection::connect(&which).await?.json(Method::DELETE, &path, "application/json", &Value::Null).await?;
-            say(&format!("Token {id} lets nobody in any more."));
+            say(&format!("Token {id} is revoked."));
             Ok(())
         }
     }

@@ -107,7 +107,7 @@ async fn stop(cluster: Cluster) -> Result<()> {
 
 /// Only applies the manifests, because the cluster already runs.
 async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()> {
-    say(&format!("The cluster runs already, at {}.", connection.server()));
+    say(&format!("The cluster is already running at {}.", connection.server()));
     import(connection, manifests).await?;
     apply(connection, manifests).await?;
     progress::until_ready(connection, &manifests.objects, std::future::pending()).await?;
@@ -135,9 +135,9 @@ fn say_whom_it_waits_for(data_dir: Option<&Path>) {
         say("Coracle is still starting.");
         return;
     }
-    say(&format!("Waiting for the other members, more than half of those that vote must run: {}.", members.join(", ")));
+    say(&format!("Waiting for the other members, because a majority of the voters must run: {}.", members.join(", ")));
     say(
-        "Members that moved are found on the same network. If they are not, run here: coracle join ADDRESS:PORT, of any of them.",
+        "Coracle looks for moved members on the local network. If it finds none, run here with any member's address: coracle join ADDRESS:PORT",
     );
 }
 
@@ -245,7 +245,7 @@ async fn start(
     loop {
         tokio::select! {
             started = starting.as_mut() => return Ok(started?),
-            () = stop.as_mut() => bail!("stopped before the cluster was there"),
+            () = stop.as_mut() => bail!("interrupted before the cluster had started"),
             () = slow.as_mut(), if !told => {
                 told = true;
                 say_whom_it_waits_for(data_dir);
@@ -353,7 +353,7 @@ async fn serve(
         && up.nodes > 0
         && let Some(why) = cluster.host_network_missing()
     {
-        say(&format!("WebAssembly pods have the whole network. Others do not: {why}."));
+        say(&format!("Only WebAssembly pods reach Services and pods by their addresses: {why}."));
     }
     let connection = Connection::inside(cluster.client());
     // A service prints into the journal, and other users may read the journal.
@@ -363,7 +363,7 @@ async fn serve(
         && !is_service
         && let Err(error) = invite(&connection, cluster.members()[0], address, data_dir).await
     {
-        note(&format!("No invitation was made ({error}); `coracle token create` makes one."));
+        note(&format!("No join token was created ({error}); run `coracle token create`."));
     }
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);

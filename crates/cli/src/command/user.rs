@@ -24,7 +24,7 @@ pub(crate) async fn run(command: UserCommand) -> Result<()> {
 async fn add(add: UserAdd) -> Result<()> {
     let file = add.output.clone().unwrap_or_else(|| PathBuf::from(format!("{}.kubeconfig", add.name)));
     if file.exists() {
-        bail!("{} is there already; name another file with --output", file.display());
+        bail!("{} already exists; name another file with --output", file.display());
     }
     if add.namespace.is_some() && add.name.contains(['/', '%']) {
         bail!("the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'");
@@ -45,7 +45,7 @@ async fn add(add: UserAdd) -> Result<()> {
     kubeconfig::write_new(&file, &entry, &add.name, &user, add.namespace.as_deref())?;
     say(&format!("{} lets {} use the cluster until {}.", file.display(), add.name, text(&answer["expires"])));
     if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
-        say("What that user may do is said by roles: kubectl create clusterrolebinding, kubectl create rolebinding.");
+        say("Roles decide what the user may do: kubectl create clusterrolebinding, kubectl create rolebinding.");
         say(
             "A user that may create pods can reach the nodes' files. `--namespace NAME` gives a namespace that forbids that.",
         );

@@ -20,7 +20,7 @@ impl ClusterBuilder {
 
     /// The most pods of a node: the kubelet's `maxPods`. Fake nodes ignore it.
     ///
-    /// A node that is in the cluster already keeps its range of addresses; a pod for which there is none left waits.
+    /// An existing node keeps its address range. A pod waits if that range has no free address.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn max_pods(mut self, pods: u32) -> Self {

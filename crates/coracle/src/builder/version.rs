@@ -4,8 +4,8 @@ use super::ClusterBuilder;
 use crate::FEATURE_LEVEL;
 
 impl ClusterBuilder {
-    /// Runs as a version of Coracle that understands this feature level, at least 1, instead of [`FEATURE_LEVEL`]: for tests of upgrades. A
-    /// cluster uses the least level of its members; a member that understands less than its cluster uses stops, and says so.
+    /// Overrides [`FEATURE_LEVEL`] with a level of 1 or more, for tests of upgrades. A cluster uses the lowest level of its members. A
+    /// member below its cluster's level stops with an error.
     #[must_use]
     pub fn feature_level(mut self, level: u32) -> Self {
         self.feature_level = Some(level.max(1));

@@ -41,7 +41,7 @@ const STATISTICS_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 
 async fn statistics(process: &Process) -> Option<coracle_engine::Statistics> {
     let (reply, statistics) = tokio::sync::oneshot::channel();
-    process.brain.try_send(Message::Statistics(reply));
+    process.replica.brain.try_send(Message::Statistics(reply));
     tokio::time::timeout(STATISTICS_WAIT, statistics).await.ok()?.ok()
 }
 
@@ -112,7 +112,7 @@ pub(super) async fn serve(
                 let message = "no other machine can join this cluster: it is in memory, or its members share a process";
                 return Err(Status::bad_request(message));
             }
-            check_is_master(&user, "a machine that joins is given the keys of the cluster")?;
+            check_is_master(&user, "a joining machine gets the cluster's keys")?;
             let body = body.read(process, USER_BYTES_MAX).await?;
             let asked = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
             Ok(json_response(&join::create(process, &asked).await?))
@@ -209,7 +209,7 @@ async fn meet(process: &Process, parts: &Parts) -> Result<Value, Status> {
     let pairs = query(parts.uri.query().unwrap_or_default());
     let address = pairs.iter().find(|(key, _)| key == "address").map(|(_, value)| value.as_str()).unwrap_or_default();
     let Some(network) = process.peers.network() else {
-        return Err(Status::bad_request("the members of this cluster share a process: they have not moved"));
+        return Err(Status::bad_request("the members of this cluster share a process, so they need no new addresses"));
     };
     let met = network.meet(address).await.map_err(|why| {
         Status::bad_request(format!("no other member is found at {address:?}: {why}; the address is HOST:PORT"))
@@ -230,11 +230,11 @@ async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result
         let gone = || Status::bad_request(format!("member {} was removed already", record.id.0));
         let transaction = record.update(&view).ok_or_else(gone)?;
         if process.replica.propose(transaction).await?.is_ok() {
-            tracing::info!(member = record.id.0, ?wants, "a member is to be something else");
+            tracing::info!(member = record.id.0, ?wants, "a member's role is changed");
             return follow_with_node(process, &record).await;
         }
     }
-    Err(Status::failure(409, Some(Reason::Conflict), "the member is changed by others at the same time; try again"))
+    Err(Status::failure(409, Some(Reason::Conflict), "other clients keep changing the member; try again"))
 }
 
 /// Stops this process once another member leads, so that the client gets its answer first.
@@ -271,7 +271,7 @@ async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> 
 /// Asks the embedding program to stop or start one of its members.
 fn order(process: &Process, order: Order, member: &MemberRecord) -> Result<(), Status> {
     if process.peers.network().is_some() {
-        let message = format!("member {} is started where its data is: `coracle up` on {}", member.id.0, member.name);
+        let message = format!("member {} runs on another machine; run `coracle up` on {}", member.id.0, member.name);
         return Err(Status::bad_request(message));
     }
     process
@@ -304,7 +304,7 @@ fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {
     let pairs = query(parts.uri.query().unwrap_or_default());
     let id = pairs.iter().find(|(key, _)| key == "id").and_then(|(_, value)| value.parse().ok()).map(MemberId);
     let member = id.and_then(|id| MemberRecord::find(view, id)).filter(stays);
-    member.ok_or_else(|| Status::bad_request("there is no such member; `coracle members` shows those that there are"))
+    member.ok_or_else(|| Status::bad_request("there is no such member; `coracle members` lists them"))
 }
 
 /// Asks that the member of the query leads.
@@ -327,7 +327,7 @@ fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
 fn sign_user(process: &Process, client: &UserInfo, body: &[u8]) -> Result<Value, Status> {
     let asked: Value = serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?;
     if asked["group"].as_str().is_some_and(|group| group.starts_with("system:")) {
-        check_is_master(client, "a group that begins with \"system:\" has rights of the cluster itself")?;
+        check_is_master(client, "a group that begins with \"system:\" is reserved for the cluster")?;
     }
     let user = asked["user"].as_str().unwrap_or_default();
     if user.is_empty() || user.len() > NAME_MAX || user.starts_with("system:") {

@@ -162,7 +162,7 @@ async fn connection(
     let connection = builder.serve_connection_with_upgrades(stream, service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        () = stalled(&movement, stall) => return tracing::debug!("a client does not take what is sent to it"),
+        () = stalled(&movement, stall) => return tracing::debug!("a client stopped reading its response"),
         result = connection.as_mut() => {
             if let Err(error) = result {
                 tracing::debug!(error = %error, "connection ended");

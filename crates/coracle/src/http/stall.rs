@@ -134,7 +134,7 @@ impl<S> Watched<S> {
         let longest = self.longest;
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(longest)));
         ready!(deadline.as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not take what is sent to it")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading its response")))
     }
 }
 

@@ -61,7 +61,8 @@ pub(crate) async fn join(
     listening: SocketAddr,
 ) -> Result<Seat, Error> {
     let not_a_token = || {
-        let what = "the join token is not one: it begins with C1 and has \"::\" and a dot in it; copy it as a whole";
+        let what =
+            "the join token is malformed: it must begin with C1, and contain \"::\" and a dot; copy the whole token";
         Error::new(ErrorKind::Join, what)
     };
     let token = JoinToken::parse(&options.token).ok_or_else(not_a_token)?;
@@ -78,13 +79,10 @@ pub(crate) async fn join(
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let trusted = builder.map_err(|e| Error::tls(&e))?.with_root_certificates(authority.roots()?).with_no_client_auth();
     let answer = ask(address, trusted, Method::POST, JOIN_PATH, body).await?;
-    let damaged = |source| Error::new(ErrorKind::Join, format!("{address} gave no sensible answer")).because(source);
+    let damaged = |source| Error::new(ErrorKind::Join, format!("{address} sent an invalid answer")).because(source);
     let Admission { id, name, members, identity } = serde_json::from_slice(&answer).map_err(damaged)?;
     if certificate_in(&identity) != Some(authority.certificate.as_str()) {
-        return Err(Error::new(
-            ErrorKind::Join,
-            format!("{address} answers for another cluster than the token is for"),
-        ));
+        return Err(Error::new(ErrorKind::Join, format!("{address} belongs to another cluster than the token")));
     }
     let seat = Seat::joined(id, name, members);
     seat.write(directory)?;
@@ -103,7 +101,7 @@ async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error>
         return Ok(Authority { certificate, key: String::new() });
     }
     let message =
-        format!("{address} is not the cluster that the token is for: its authority is another; the token was not sent");
+        format!("{address} is not the token's cluster: its certificate authority differs, so the token was not sent");
     Err(Error::new(ErrorKind::Join, message))
 }
 

@@ -60,7 +60,7 @@ fn check(asked: &Application) -> Result<(), Status> {
     let addresses = asked.addresses.len() <= ADDRESSES_MAX
         && asked.addresses.iter().all(|address| address.len() <= ADDRESS_BYTES_MAX);
     if !identity || !addresses {
-        return Err(Status::bad_request("who joins must name its key and its addresses"));
+        return Err(Status::bad_request("a joining member must send its key and its addresses"));
     }
     if !coracle_api::selector::is_dns_subdomain(&asked.name) {
         return Err(Status::bad_request(format!("{:?} cannot be the name of a node", asked.name)));
@@ -85,7 +85,7 @@ async fn list(process: &Process, asked: &Application) -> Result<MemberRecord, St
             wants: if asked.worker { Wants::Worker } else { Wants::Auto },
             identity: asked.identity.clone(),
         };
-        let full = || Status::failure(403, Some(Reason::Forbidden), "the cluster has as many members as it can have");
+        let full = || Status::failure(403, Some(Reason::Forbidden), "the cluster has the maximum number of members");
         let transaction = record.create(&view).ok_or_else(full)?;
         if process.replica.propose(transaction).await?.is_ok() {
             return Ok(record);

@@ -66,13 +66,13 @@ pub(crate) fn ca_hash(certificate: &str) -> Option<String> {
 pub(crate) async fn create(process: &Process, asked: &Value) -> Result<Value, Status> {
     let life = asked["ttlSeconds"].as_u64().map_or(Duration::from_hours(24), Duration::from_secs);
     if life.is_zero() || life > LIFE_MAX {
-        return Err(Status::bad_request(format!("a token lives for 1 to {} seconds", LIFE_MAX.as_secs())));
+        return Err(Status::bad_request(format!("a token must be valid for 1 to {} seconds", LIFE_MAX.as_secs())));
     }
     let uses = match &asked["uses"] {
         Value::Null => None,
         uses => match uses.as_u64().filter(|uses| *uses > 0) {
             Some(uses) => Some(uses),
-            None => return Err(Status::bad_request("a token can be used once or more")),
+            None => return Err(Status::bad_request("a token must allow at least one use")),
         },
     };
     sweep(process).await;
@@ -121,7 +121,7 @@ pub(crate) async fn revoke(process: &Process, id: &str) -> Result<(), Status> {
     let id = id.split('.').next().unwrap_or_default();
     let known = tokens(&process.view()).any(|token| field(&token, "token-id") == id);
     if !known {
-        let message = format!("there is no join token {id:?}; `coracle token list` shows those that there are");
+        let message = format!("there is no join token {id:?}; `coracle token list` lists them");
         return Err(Status::failure(404, Some(Reason::NotFound), message));
     }
     ask(process, Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin())).await.map(drop)
@@ -150,7 +150,7 @@ pub(super) async fn spend(process: &Process, credential: &str) -> Result<(), Sta
 fn check(view: &View, credential: &str, now: Timestamp) -> Result<Value, Status> {
     let (id, secret) = credential.split_once('.').unwrap_or_default();
     let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
-    let unknown = || refused("nobody here knows it: it is mistyped, was revoked, or expired long ago");
+    let unknown = || refused("it is unknown: it is mistyped, was revoked, or expired long ago");
     let object = view.object(&key).ok_or_else(unknown)?;
     let token = secret_of(object).ok_or_else(unknown)?;
     // Digests are compared, so that the time it takes says nothing about the secret.
@@ -162,13 +162,13 @@ fn check(view: &View, credential: &str, now: Timestamp) -> Result<Value, Status>
         return Err(refused(&format!("it expired at {expires}")));
     }
     if field(&token, LEFT) == "0" {
-        return Err(refused("it was used as often as it may be"));
+        return Err(refused("it has no uses left"));
     }
     Ok(token)
 }
 
 fn refused(why: &str) -> Status {
-    let message = format!("the join token is refused: {why}; `coracle token create` on a member gives another");
+    let message = format!("the join token is refused: {why}; `coracle token create` on a member creates a new one");
     Status::failure(401, Some(Reason::Unauthorized), message)
 }
 

@@ -157,12 +157,12 @@ impl Network {
             match self.try_state(to, &state, &snapshot).await {
                 Ok(()) => return true,
                 Err(error) => {
-                    tracing::debug!(?to, attempt, %error, "a state did not get to another member");
+                    tracing::debug!(?to, attempt, %error, "cannot send a snapshot to another member");
                     tokio::time::sleep(RETRY).await;
                 }
             }
         }
-        tracing::warn!(?to, index = state.mark.index, "a state did not get to another member");
+        tracing::warn!(?to, index = state.mark.index, "cannot send a snapshot to another member");
         false
     }
 
@@ -183,7 +183,7 @@ impl Network {
                 break;
             }
             if have.is_some() && now <= offset {
-                return Err(io::Error::other("the other member does not take it"));
+                return Err(io::Error::other("the other member refused the snapshot"));
             }
             have = Some(now);
         }
@@ -224,7 +224,7 @@ impl Network {
         place: Option<Arc<StreamPlace>>,
     ) -> Result<Response<Body>, Status> {
         let unreachable = |error: &dyn std::fmt::Display| {
-            let message = format!("the pod's node cannot be asked, it is on {}: {error}", self.roster.name(to));
+            let message = format!("cannot reach the pod's node on {}: {error}", self.roster.name(to));
             Status::failure(502, Some(coracle_api::Reason::InternalError), message)
         };
         if self.is_silent(to) {
@@ -349,7 +349,7 @@ pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, S
         async move {
             let answered = match verdict {
                 Verdict::Known => answer(&network, from, request.map(Body::new)).await,
-                _ => Err((StatusCode::FORBIDDEN, "it is no member any more".to_owned())),
+                _ => Err((StatusCode::FORBIDDEN, "the caller was removed from the cluster".to_owned())),
             };
             let answered = answered.unwrap_or_else(|(code, why)| text(code, why));
             Ok::<_, std::convert::Infallible>(answered.map(Ending::new))
@@ -379,7 +379,7 @@ type Answered = Result<Response<Body>, (StatusCode, String)>;
 async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Body>) -> Answered {
     let process = network.process().ok_or((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned()))?;
     if let Some(user) = request.headers_mut().remove(USER) {
-        let user = user_of(&user).ok_or_else(|| bad("who asks cannot be read"))?;
+        let user = user_of(&user).ok_or_else(|| bad("the request's user is invalid"))?;
         request.extensions_mut().insert(Trusted(user));
         let router = crate::http::router(process);
         return Ok(router.oneshot(request).await.unwrap_or_else(|never| match never {}));
@@ -418,14 +418,14 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let message = STANDARD.decode(message).map_err(bad)?;
             let message = RaftMessage::decode(&message).map_err(bad)?;
             if message.snapshot_mark() != Some(id.mark) {
-                return Err(bad("the message is about another state"));
+                return Err(bad("the message describes another snapshot"));
             }
             let (incoming, mark) = (Arc::clone(network), id.mark);
             let state = tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
             let snapshot = SentSnapshot { from, message, mark, state };
             if !snapshot.deliver(process.replica.brain.queue(coracle_engine::Priority::Ordinary)).await {
-                return Err((StatusCode::INTERNAL_SERVER_ERROR, "the state cannot be kept".to_owned()));
+                return Err((StatusCode::INTERNAL_SERVER_ERROR, "cannot store the snapshot".to_owned()));
             }
             Ok(json(&()))
         }
@@ -453,7 +453,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
             Ok(response)
         }
-        _ => Err((StatusCode::NOT_FOUND, "members do not ask for that".to_owned())),
+        _ => Err((StatusCode::NOT_FOUND, "unknown request between members".to_owned())),
     }
 }
 
@@ -464,7 +464,7 @@ async fn read_body(process: &Process, body: Body, limit: usize) -> Result<Bytes,
 }
 
 fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {
-    if state.is_sound() { Ok(()) } else { Err(bad("no such state can be")) }
+    if state.is_sound() { Ok(()) } else { Err(bad("the snapshot's description is invalid")) }
 }
 
 async fn blocking<T: Serialize + Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Answered {

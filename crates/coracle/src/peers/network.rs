@@ -386,7 +386,7 @@ impl Network {
 
     /// A connection to a member, by the first address that answers with its certificate.
     pub(super) async fn connect(&self, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "no address of it is known");
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no known address");
         let addresses = self.roster.addresses(to);
         let mut waiting = addresses.iter();
         let mut tried = FuturesUnordered::new();
@@ -455,7 +455,7 @@ impl Network {
             if verdict == Verdict::Known {
                 super::bulk::serve(&self, (id, identity), stream).await;
             } else {
-                tracing::warn!(member = id.0, %from, "a stranger's certificate was refused");
+                tracing::warn!(member = id.0, %from, "refused the certificate of an unknown peer");
             }
             return;
         }

@@ -43,7 +43,7 @@ pub(super) async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) ->
                 Err(error) if Drained::is_cause_of(&error) => break DRAINED,
                 Err(error) => return Err(error),
             };
-            let length = u32::try_from(count).expect("a piece is short");
+            let length = u32::try_from(count).expect("a frame is truncated");
             piece[..HEAD].copy_from_slice(&length.to_be_bytes());
             to_peer.write_all(&piece[..HEAD + count]).await?;
             to_peer.flush().await?;

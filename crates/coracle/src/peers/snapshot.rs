@@ -96,7 +96,7 @@ impl Incoming {
         if whole.len() as u64 == state.total && fingerprint(&whole) == state.digest {
             Ok(whole.into())
         } else {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "the state is not what its sender said"))
+            Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot differs from its description"))
         }
     }
 

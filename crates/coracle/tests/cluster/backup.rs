@@ -60,7 +60,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     create(&cluster, "before").await;
     cluster.save_backup(&file, None).await.unwrap();
     let again = cluster.save_backup(&file, None).await.unwrap_err();
-    assert_eq!(again.to_string(), format!("{} is there already", file.display()));
+    assert_eq!(again.to_string(), format!("{} already exists", file.display()));
     create(&cluster, "after").await;
     let (_, seen) = maps(&cluster).await;
     let (token, authority) = (cluster.token().to_owned(), cluster.ca_certificate().to_owned());
@@ -149,14 +149,14 @@ async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
     cluster.shutdown().await;
 
     let unknown = recover(data, Some(9)).unwrap_err();
-    assert!(unknown.to_string().ends_with("has no member that could go on"), "{unknown}");
+    assert!(unknown.to_string().ends_with("has no member to recover"), "{unknown}");
     std::fs::remove_dir_all(data.join("member-1")).unwrap();
     let recovered = recover(data, None).unwrap();
     assert_eq!(recovered.member, 2, "3 has missed something");
     assert!(recovered.commit <= recovered.index && recovered.revision > JUMP, "{recovered:?}");
     assert!(recovered.aside.unwrap().join("member-3/raft.log").exists());
     let several = without_nodes().members(3).data_dir(data).start().await.unwrap_err();
-    assert!(several.to_string().ends_with("holds a cluster of another number of members"), "{several}");
+    assert!(several.to_string().ends_with("holds a cluster with a different number of members"), "{several}");
     let cluster = without_nodes().data_dir(data).start().await.unwrap();
     assert_eq!(maps(&cluster).await.0, ["everywhere", "kube-root-ca.crt", "without-3"]);
     check_expired(&cluster, seen).await;

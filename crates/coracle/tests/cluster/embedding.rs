@@ -182,7 +182,7 @@ fn a_cluster_cannot_be_started_outside_of_a_runtime() {
     let mut start = std::pin::pin!(without_nodes().start());
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     let std::task::Poll::Ready(Err(error)) = start.as_mut().poll(&mut context) else { panic!("it started") };
-    assert_eq!(error.to_string(), "a cluster is started within a tokio runtime");
+    assert_eq!(error.to_string(), "a cluster must start inside a tokio runtime");
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ async fn a_cluster_survives_the_loss_of_any_member_and_takes_it_back() {
         succeeded(&cluster.member(lost).request(read(&format!("without-{lost}"))).await.unwrap());
     }
     let again = cluster.member(1).start().await.unwrap_err();
-    assert_eq!(again.to_string(), "member 1 runs already");
+    assert_eq!(again.to_string(), "member 1 is already running");
     cluster.shutdown().await;
 }
 
@@ -147,7 +147,7 @@ async fn members_that_were_all_killed_have_everything_that_was_acknowledged() {
     cluster.shutdown().await;
     for other in [1, 5] {
         let refused = builder().members(other).start().await.unwrap_err();
-        assert!(refused.to_string().ends_with("holds a cluster of another number of members"), "{refused}");
+        assert!(refused.to_string().ends_with("holds a cluster with a different number of members"), "{refused}");
     }
 }
 
@@ -180,7 +180,7 @@ async fn an_even_number_of_members_is_refused_with_the_reason() {
     let refused = Cluster::builder().members(2).start().await.unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "a cluster has 1, 3, 5 or 7 members: an even number survives no more than the odd one below it"
+        "a cluster has 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it"
     );
 }
 

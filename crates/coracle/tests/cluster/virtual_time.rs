@@ -214,11 +214,11 @@ async fn what_knows_no_virtual_time_is_refused() {
     for (builder, message) in [
         (
             virtual_cluster().data_dir(directory.path()),
-            "a cluster under virtual time is in memory: a disk knows no virtual time",
+            "a cluster under virtual time must be in memory, because a disk does not follow virtual time",
         ),
         (
             virtual_cluster().listen(([127, 0, 0, 1], 0).into()),
-            "a cluster under virtual time has no socket: who connects would not share its time",
+            "a cluster under virtual time cannot listen, because its clients would not share its clock",
         ),
     ] {
         let error = builder.start().await.unwrap_err();

@@ -52,7 +52,7 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
         Some(directory) if is_same(directory, default) => {}
         Some(other) => {
             let other = other.display();
-            bail!("the cluster has its data in {other}: name it with --data-dir; with sudo where sudo started it");
+            bail!("the cluster has its data in {other}: name it with --data-dir, and use sudo if sudo started it");
         }
         None if !is_named && default.exists() => {
             let default = default.display();
@@ -74,7 +74,7 @@ fn only_running(first: Target, contexts: &[Context], which: &Which) -> Result<Ta
     if running.len() > 1 {
         let command = |target: &Target| command(target.data_dir.as_deref(), target.context.as_deref(), which);
         let commands: Vec<String> = running.iter().map(|target| format!("`{}`", command(target))).collect();
-        bail!("{} clusters run on this machine, so nothing was done; say {}", running.len(), commands.join(" or "));
+        bail!("{} clusters run on this machine, so nothing was done; run {}", running.len(), commands.join(" or "));
     }
     Ok(running.into_iter().next().unwrap_or(first))
 }

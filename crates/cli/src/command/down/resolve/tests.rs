@@ -104,7 +104,7 @@ fn outcome(home: &Path, line: &str) -> String {
 }
 
 const ELSEWHERE: &str = "error: the context \"coracle\" leads to https://";
-const TWO: &str = "error: 2 clusters run on this machine, so nothing was done; say ";
+const TWO: &str = "error: 2 clusters run on this machine, so nothing was done; run ";
 const FILE: &str = "--kubeconfig ~/config";
 
 /// The clusters, the arguments, and the outcome. Of an error only the beginning is given.
