@@ -199,12 +199,12 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
         pair().await?;
         let engine = began.elapsed();
         let name = format!("start-{round}");
-        relay.settle();
+        relay.take_busy_time();
         let began = Instant::now();
         client.bytes("POST", NAMESPACE, &pod(&name, IMAGE, &["/bin/sleep", "1000000"])).await?;
         ready(&mut pods, &name, 1).await?;
         let took = began.elapsed();
-        let (busy, requests) = relay.settle();
+        let (busy, requests) = relay.take_busy_time();
         // The first makes the sandbox's image and the network.
         if round > 0 {
             own.push(engine);

@@ -16,7 +16,7 @@ use crate::{Report, Target};
 /// How long a loop is watched.
 const WATCHED: Duration = Duration::from_secs(10);
 /// How long it runs before.
-const SETTLED: Duration = Duration::from_secs(1);
+const WARM_UP: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/spin:1";
 const SPIN: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (loop $again (br $again))))"#;
@@ -65,7 +65,7 @@ pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
 
 /// The cost of a node whose guests have ended. Its ticker should sleep.
 async fn idle(report: &mut Report) -> anyhow::Result<()> {
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(WARM_UP).await;
     let (cpu, started) = (CpuTime::of_all()?, Instant::now());
     tokio::time::sleep(WATCHED / 4).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
@@ -126,7 +126,7 @@ async fn spin(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
 /// The share of a core that a loop has with this limit, by a clock of processor time, and the share of the threads that do not spin.
 async fn used(cluster: &Cluster, limit: u32, clock: fn() -> anyhow::Result<CpuTime>) -> anyhow::Result<(f64, f64)> {
     spin(cluster, "spin", &json!({"limits": {"cpu": format!("{limit}m")}})).await?;
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(WARM_UP).await;
     let (cpu, others, started) = (clock()?, CpuTime::beside_spinning()?, Instant::now());
     tokio::time::sleep(WATCHED).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
@@ -146,7 +146,7 @@ async fn answers(report: &mut Report, cluster: &Cluster) -> anyhow::Result<()> {
     for number in 0..cores {
         spin(cluster, &format!("spin-{number}"), &json!({})).await?;
     }
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(WARM_UP).await;
     let (cpu, started) = (CpuTime::of_guests()?, Instant::now());
     let busy = reads(cluster)?;
     let spun = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();

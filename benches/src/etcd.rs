@@ -39,13 +39,13 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
         addresses.push((free_address()?, free_address()?));
     }
     let all: Vec<String> =
-        addresses.iter().enumerate().map(|(place, (_, peers))| format!("etcd-{place}=http://{peers}")).collect();
+        addresses.iter().enumerate().map(|(index, (_, peers))| format!("etcd-{index}=http://{peers}")).collect();
     let mut members = Vec::new();
-    for (place, (clients, peers)) in addresses.iter().enumerate() {
+    for (index, (clients, peers)) in addresses.iter().enumerate() {
         let child = Command::new("etcd")
-            .args(["--name", &format!("etcd-{place}"), "--initial-cluster", &all.join(",")])
+            .args(["--name", &format!("etcd-{index}"), "--initial-cluster", &all.join(",")])
             .arg("--data-dir")
-            .arg(directory.join(format!("etcd-{place}")))
+            .arg(directory.join(format!("etcd-{index}")))
             .args(["--listen-client-urls", &format!("http://{clients}")])
             .args(["--advertise-client-urls", &format!("http://{clients}")])
             .args(["--listen-peer-urls", &format!("http://{peers}")])

@@ -18,7 +18,7 @@ const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const RUNS: usize = 20;
 const PATIENCE: Duration = Duration::from_mins(5);
 /// The time that allocators get to return the memory of a start.
-const SETTLED: Duration = Duration::from_secs(5);
+const MEMORY_RELEASE: Duration = Duration::from_secs(5);
 
 /// One side of the comparison.
 struct Side {
@@ -87,7 +87,7 @@ impl Side {
             for number in numbers {
                 run(format!("sleeps-{number}"), &self.sleeps, |status| status["ready"] == 1).await?;
             }
-            tokio::time::sleep(SETTLED).await;
+            tokio::time::sleep(MEMORY_RELEASE).await;
             used.push(member.resident()? + (self.outside)()?);
         }
         let each = used[1].saturating_sub(used[0]) as f64 / self.together as f64 / 1024.0;

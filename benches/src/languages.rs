@@ -32,7 +32,7 @@ const EXAMPLES: [(&str, Target); 8] = [
 const PATIENCE: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_millis(20);
 /// Idle threads end after ten seconds, and the allocator gives their memory back then.
-const SETTLED: Duration = Duration::from_secs(12);
+const MEMORY_RELEASE: Duration = Duration::from_secs(12);
 /// The pods over which the memory of one is averaged.
 const IDLE_PODS: u32 = 20;
 const MIB: f64 = 1_048_576.0;
@@ -156,7 +156,7 @@ impl Node {
         sleep(Duration::from_secs(1)).await;
         until("the code is optimised", async || (!self.compiles()).then_some(())).await?;
         report.time("  the same until the code is optimised", process_cpu(pid)?.saturating_sub(cpu), Target::None);
-        sleep(SETTLED).await;
+        sleep(MEMORY_RELEASE).await;
         report.figure("  resident memory that stays, the pod's included", resident()? - memory, "MiB", Target::None);
         while enough - too_little > 64 << 10 {
             let limit = too_little.midpoint(enough);
@@ -164,12 +164,12 @@ impl Node {
         }
         report.figure("  the least limits.memory for that line", enough as f64 / MIB, "MiB", Target::None);
         // The pods of the search leave free memory behind, which would hide the cost of the next ones.
-        sleep(SETTLED).await;
+        sleep(MEMORY_RELEASE).await;
         let memory = resident()?;
         for number in 0..IDLE_PODS {
             ensure!(self.starts(&format!("idle-{number}"), 2 * enough).await?, "a further pod does not start");
         }
-        sleep(SETTLED).await;
+        sleep(MEMORY_RELEASE).await;
         report.figure(
             "  resident memory of a further idle pod (of a job: a finished pod)",
             (resident()? - memory) / f64::from(IDLE_PODS),

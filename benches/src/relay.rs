@@ -79,7 +79,7 @@ impl Relay {
     }
 
     /// For how long the Engine had something to answer, and how often it was asked, since the last look.
-    pub(crate) fn settle(&self) -> (Duration, u64) {
+    pub(crate) fn take_busy_time(&self) -> (Duration, u64) {
         let mut account = lock(&self.account);
         let running = account.since.map_or(Duration::ZERO, |since| since.elapsed());
         account.since = account.since.map(|_| Instant::now());

@@ -26,11 +26,11 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder().nodes(0).data_dir(directory.path()).start().await?;
     try_join_all((0..NODES).map(|number| make_node(&cluster, number))).await?;
-    place(&cluster, report, "3,000 pending pods bound to 100 fake nodes, fsync", Target::AtMost(1000.0)).await?;
+    time_binding(&cluster, report, "3,000 pending pods bound to 100 fake nodes, fsync", Target::AtMost(1000.0)).await?;
     cluster.shutdown().await;
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder().nodes(0).fake_nodes(NODES).data_dir(directory.path()).start().await?;
-    place(&cluster, report, "  the same, and the nodes run them meanwhile", Target::None).await?;
+    time_binding(&cluster, report, "  the same, and the nodes run them meanwhile", Target::None).await?;
     let (time, result) = timed(until_count(&cluster, PODS, ("fieldSelector", "status.phase!=Running"), 0)).await;
     result?;
     report.time("  and all of them Running, after that", time, Target::None);
@@ -38,7 +38,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn place(cluster: &Cluster, report: &mut Report, title: &str, target: Target) -> anyhow::Result<()> {
+async fn time_binding(cluster: &Cluster, report: &mut Report, title: &str, target: Target) -> anyhow::Result<()> {
     create_pods(cluster, PENDING, &json!({"nodeSelector": {"example.com/open": "yes"}})).await?;
     tokio::time::sleep(RESTED).await;
     let cpu = CpuTime::of_all()?;

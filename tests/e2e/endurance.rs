@@ -211,7 +211,7 @@ impl<'a> Run<'a> {
             shared.fail(&why);
         }
         let (table, grown) = members.figures().table();
-        shared.enter(Phase::Settle);
+        shared.enter(Phase::Resolve);
         say(&format!("{}  nothing fails any more", shared::clock(shared.elapsed())));
         let compared = self.compare(writers, watchers, &last);
         shared.enter(Phase::End);

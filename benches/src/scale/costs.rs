@@ -12,7 +12,7 @@ use crate::wasm::SLEEPS;
 use crate::{Report, Target};
 
 /// The allocator returns freed pages after a delay.
-const SETTLED: Duration = Duration::from_secs(5);
+const MEMORY_RELEASE: Duration = Duration::from_secs(5);
 /// How many steps of growth the bench measures at each end.
 const STEPS: usize = 9;
 
@@ -73,7 +73,7 @@ pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> a
     let (mut few, mut many) = (Fleet::new(young.api()), Fleet::new(old.api()));
     let before = pods - STEPS * step;
     many.grow(before).await?;
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(MEMORY_RELEASE).await;
     let mut pairs = Vec::new();
     for number in 1..=STEPS {
         let first = cost(&mut few, number * step, || young.cpu()).await?;
@@ -103,6 +103,6 @@ async fn cost(fleet: &mut Fleet, pods: usize, cpu: impl Fn() -> anyhow::Result<D
 
 async fn resident_when_idle() -> anyhow::Result<f64> {
     until_quiet().await?;
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(MEMORY_RELEASE).await;
     resident()
 }

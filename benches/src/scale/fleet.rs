@@ -32,7 +32,7 @@ impl Fleet {
         Self { api, has_tokens: true, pods: 0 }
     }
 
-    /// Starts a cluster in this process, and waits until its nodes have settled.
+    /// Starts a cluster in this process, and waits until its nodes have finished their start.
     pub(super) async fn start(builder: ClusterBuilder) -> anyhow::Result<(Cluster, Self)> {
         let began = Instant::now();
         let cluster = builder.listen(([127, 0, 0, 1], 0).into()).start_timeout(PATIENCE).start().await?;

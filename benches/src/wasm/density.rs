@@ -21,7 +21,7 @@ const FILLED: u64 = 15 << 20;
 const LIMIT: &str = "16Mi";
 /// How long the bench measures the idle cost, and how long it waits before.
 const IDLE: Duration = Duration::from_secs(20);
-const SETTLED: Duration = Duration::from_secs(5);
+const MEMORY_RELEASE: Duration = Duration::from_secs(5);
 /// Requests that are on their way at one time.
 const CONCURRENCY: usize = 32;
 const LOOK: Duration = Duration::from_millis(100);
@@ -83,7 +83,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     );
     let used = member.cpu()?.saturating_sub(cpu).as_secs_f64() * 1e3 / PODS as f64;
     report.figure("  the process's time for each", used, "ms", Target::None);
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(MEMORY_RELEASE).await;
     let each = member.resident()?.saturating_sub(before) as f64 / PODS as f64 / 1024.0;
     report.figure("  resident memory for each, everything counted", each, "KiB", Target::AtMost(150.0));
     let (cpu, began) = (member.cpu()?, Instant::now());
@@ -104,11 +104,11 @@ async fn beyond_limits(report: &mut Report) -> anyhow::Result<()> {
     let api = member.api();
     deploy(&api, "full", FULL_IMAGE, 1).await?;
     until_ready(&api, "full", 1).await?;
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(MEMORY_RELEASE).await;
     let before = member.resident()?;
     scale(&api, "full", 1 + FULL).await?;
     until_ready(&api, "full", 1 + FULL).await?;
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(MEMORY_RELEASE).await;
     let each = member.resident()?.saturating_sub(before) / FULL as u64;
     let beyond = each.saturating_sub(FILLED) as f64 / 1024.0;
     let what = format!("{FULL} pods limited to {LIMIT} that fill 15 MiB: resident memory of each beyond that");

@@ -103,12 +103,12 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let kinds = KINDS.into_iter().enumerate();
     for ((number, (what, program)), again) in kinds.flat_map(|kind| AGAIN.map(|again| (kind, again))) {
         let mut crowd = JoinSet::new();
-        for place in 0..AT_ONCE {
+        for index in 0..AT_ONCE {
             let (image, arguments) = match program {
                 Program::Text(_) => (image(&number.to_string()), &[][..]),
                 Program::Built(name, arguments) => (image(name), arguments),
             };
-            let pod = pod(&format!("hostile-{number}-{place}"), &image, arguments);
+            let pod = pod(&format!("hostile-{number}-{index}"), &image, arguments);
             crowd.spawn(again_and_again(api.clone(), pod, again));
         }
         until_pods(&api, "GET", |pods| pods.iter().any(has_begun)).await?;

@@ -14,7 +14,7 @@ use crate::terminal::{interrupted, say};
 use crate::{connection, full_disk, server_file};
 
 /// The beginning of the line after which the user gets the terminal back.
-const SETTLED: &str = "Coracle runs in the background;";
+const DETACHED: &str = "Coracle runs in the background;";
 /// The prefix of the `owner` of a cluster in memory.
 pub(crate) const IN_MEMORY: &str = "/memory";
 /// How often the file is read during the start.
@@ -48,7 +48,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
                 Some(error) => failure = Some(error.to_owned()),
                 None => say(text),
             }
-            if text.starts_with(SETTLED) {
+            if text.starts_with(DETACHED) {
                 say(&format!("Its output goes to {}.", path.display()));
                 return Ok(());
             }
@@ -79,8 +79,8 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
 }
 
 /// Gives the user the terminal back. `down` is the command that stops this cluster.
-pub(crate) fn settle(down: &str) {
-    say(&format!("{SETTLED} `{down}` stops it."));
+pub(crate) fn release_terminal(down: &str) {
+    say(&format!("{DETACHED} `{down}` stops it."));
 }
 
 /// The folder of the output of all clusters in the background. That output has join tokens.

@@ -55,10 +55,10 @@ pub(crate) fn command() -> Command {
     let mut groups = String::new();
     let literal = *Styles::styled().get_literal();
     for (title, names) in GROUPS {
-        let place = |command: &Command| names.iter().position(|name| *name == command.get_name());
+        let position = |command: &Command| names.iter().position(|name| *name == command.get_name());
         let mut group: Vec<&Command> =
-            rest.extract_if(.., |command| names.is_empty() || place(command).is_some()).collect();
-        group.sort_by_key(|command| place(command));
+            rest.extract_if(.., |command| names.is_empty() || position(command).is_some()).collect();
+        group.sort_by_key(|command| position(command));
         groups.push_str(&heading(title));
         for command in group {
             let about = command.get_about().cloned().unwrap_or_default();

@@ -130,8 +130,8 @@ impl Faults<'_> {
                 self.back(other)
             }
             Fault::Asleep => {
-                let place = self.rng.usize(..self.shared.servers.len());
-                self.asleep(place, None)
+                let index = self.rng.usize(..self.shared.servers.len());
+                self.asleep(index, None)
             }
             Fault::Alone => self.asleep(3 - other, Some(other)),
             Fault::PowerCut => {
@@ -163,17 +163,17 @@ impl Faults<'_> {
     }
 
     /// Starts a member again, at once or after a while.
-    fn back(&mut self, place: usize) -> Result<(), String> {
+    fn back(&mut self, index: usize) -> Result<(), String> {
         if self.rng.bool() {
             self.rest(1..=10)?;
         }
-        self.members.begin_again(place);
-        self.members.until_up(place)
+        self.members.begin_again(index);
+        self.members.until_up(index)
     }
 
     /// Runs a DaemonSet of greedy guests, restarts a member under it, and deletes it.
-    fn greedy(&mut self, place: usize, greed: Greed) -> Result<(), String> {
-        self.tell(place, &format!("restarts while guests take all {}", greed.name()));
+    fn greedy(&mut self, index: usize, greed: Greed) -> Result<(), String> {
+        self.tell(index, &format!("restarts while guests take all {}", greed.name()));
         self.members.figures().pause(true);
         self.until("POST", greedy::DAEMON_SETS, &greed.daemon_set(), |code, _| matches!(code, 201 | 409))?;
         self.rest(SHORTAGE)?;
@@ -181,8 +181,8 @@ impl Faults<'_> {
         let pods = self.until("GET", greedy::PODS, &Value::Null, |code, _| code == 200)?;
         let ran = pods["items"].as_array().into_iter().flatten().filter(|pod| has_run(pod)).count();
         self.shared.add("greedy guests seen running", ran as u64);
-        self.members.kill(place)?;
-        self.back(place)?;
+        self.members.kill(index)?;
+        self.back(index)?;
         self.rest(SHORTAGE)?;
         let path = format!("{}/{}", greedy::DAEMON_SETS, greed.name());
         self.until("DELETE", &path, &Value::Null, |code, _| matches!(code, 200 | 404))?;
@@ -217,12 +217,12 @@ impl Faults<'_> {
         }
     }
 
-    fn asleep(&mut self, place: usize, killed: Option<usize>) -> Result<(), String> {
+    fn asleep(&mut self, index: usize, killed: Option<usize>) -> Result<(), String> {
         let longest = (self.time.as_secs() / 12).clamp(*ASLEEP.start(), *ASLEEP.end());
         let time = self.rng.u64(*ASLEEP.start()..=longest);
-        self.tell(place, &format!("sleeps for {time} s"));
+        self.tell(index, &format!("sleeps for {time} s"));
         self.shared.count("members asleep");
-        self.members.sleep(place);
+        self.members.sleep(index);
         if let Some(killed) = killed {
             self.tell(killed, "is killed meanwhile");
             self.shared.count("times without a majority");
@@ -230,7 +230,7 @@ impl Faults<'_> {
             self.members.begin_again(killed);
         }
         let rested = self.rest(time..=time);
-        self.members.wake(place);
+        self.members.wake(index);
         rested?;
         killed.map_or(Ok(()), |killed| self.members.until_up(killed))
     }
@@ -275,7 +275,7 @@ impl Faults<'_> {
         Ok(())
     }
 
-    fn tell(&self, place: usize, what: &str) {
-        say(&format!("{}  {} {what}", clock(self.shared.elapsed()), NAMES[place]));
+    fn tell(&self, index: usize, what: &str) {
+        say(&format!("{}  {} {what}", clock(self.shared.elapsed()), NAMES[index]));
     }
 }

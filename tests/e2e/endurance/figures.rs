@@ -96,10 +96,10 @@ impl Figures {
             let later: Vec<&Sample> = own.iter().copied().filter(|sample| sample.at >= quarter).collect();
             // A process that began later was not full in the second quarter.
             let is_one = later.windows(2).all(|pair| pair[0].process == pair[1].process);
-            for (place, (what, slack)) in TAKEN.into_iter().enumerate() {
-                let second = mean(later.iter().filter(|sample| sample.at < quarter * 2), place);
-                let last = mean(later.iter().filter(|sample| sample.at >= quarter * 3), place);
-                let most = own.iter().map(|sample| sample.taken[place]).fold(0.0, f64::max);
+            for (index, (what, slack)) in TAKEN.into_iter().enumerate() {
+                let second = mean(later.iter().filter(|sample| sample.at < quarter * 2), index);
+                let last = mean(later.iter().filter(|sample| sample.at >= quarter * 3), index);
+                let most = own.iter().map(|sample| sample.taken[index]).fold(0.0, f64::max);
                 let _ = write!(table, " {:>24}", format!("{second:.1} {last:.1} {most:.0}"));
                 if is_one && quarter >= FILLING && last > second * (1.0 + PART) + slack {
                     grown
@@ -112,8 +112,8 @@ impl Figures {
     }
 }
 
-fn mean<'a>(samples: impl Iterator<Item = &'a &'a Sample>, place: usize) -> f64 {
-    let (sum, count) = samples.fold((0.0, 0.0), |(sum, count), sample| (sum + sample.taken[place], count + 1.0));
+fn mean<'a>(samples: impl Iterator<Item = &'a &'a Sample>, index: usize) -> f64 {
+    let (sum, count) = samples.fold((0.0, 0.0), |(sum, count), sample| (sum + sample.taken[index], count + 1.0));
     if count > 0.0 { sum / count } else { 0.0 }
 }
 

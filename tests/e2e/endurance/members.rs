@@ -39,10 +39,10 @@ impl Members {
         members.until_up(0)?;
         let token = done(&members.clusters[0].coracle(&["token", "create"]))?;
         let address = members.clusters[0].address();
-        for place in 1..count {
-            let own = ["--listen", &listen[place], "--name", NAMES[place]];
-            members.begin(place, &[&["join", &address, "--token", token.trim()][..], &own].concat());
-            members.until_up(place)?;
+        for index in 1..count {
+            let own = ["--listen", &listen[index], "--name", NAMES[index]];
+            members.begin(index, &[&["join", &address, "--token", token.trim()][..], &own].concat());
+            members.until_up(index)?;
         }
         let deadline = Instant::now() + START;
         loop {
@@ -61,36 +61,36 @@ impl Members {
         &self.clusters
     }
 
-    pub(super) fn machine(&self, place: usize) -> &Machine {
-        &self.machines[place]
+    pub(super) fn machine(&self, index: usize) -> &Machine {
+        &self.machines[index]
     }
 
     pub(super) fn figures(&self) -> &Figures {
         &self.figures
     }
 
-    fn begin(&mut self, place: usize, arguments: &[&str]) {
-        let cluster = &mut self.clusters[place];
-        cluster.begin(self.machines[place].command(&self.program), arguments);
-        self.figures.note(place, cluster.pid());
+    fn begin(&mut self, index: usize, arguments: &[&str]) {
+        let cluster = &mut self.clusters[index];
+        cluster.begin(self.machines[index].command(&self.program), arguments);
+        self.figures.note(index, cluster.pid());
     }
 
     /// Starts a member again, which then waits until there is a majority.
-    pub(super) fn begin_again(&mut self, place: usize) {
-        self.begin(place, &["up"]);
+    pub(super) fn begin_again(&mut self, index: usize) {
+        self.begin(index, &["up"]);
     }
 
     /// Waits until a member says that it is up.
-    pub(super) fn until_up(&mut self, place: usize) -> Result<(), String> {
+    pub(super) fn until_up(&mut self, index: usize) -> Result<(), String> {
         let deadline = Instant::now() + START;
         loop {
             self.check()?;
-            if self.clusters[place].output().contains("Press Ctrl-C to stop.") {
+            if self.clusters[index].output().contains("Press Ctrl-C to stop.") {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                let printed = self.clusters[place].output();
-                return Err(format!("{} is not up within {START:?}: {printed}", NAMES[place]));
+                let printed = self.clusters[index].output();
+                return Err(format!("{} is not up within {START:?}: {printed}", NAMES[index]));
             }
             sleep(LOOK);
         }
@@ -108,57 +108,57 @@ impl Members {
     }
 
     /// Checks that a member's output reports no defect.
-    fn check_output(&self, place: usize) -> Result<(), String> {
-        let output = self.clusters[place].output();
+    fn check_output(&self, index: usize) -> Result<(), String> {
+        let output = self.clusters[index].output();
         match output.lines().find(|line| line.contains(DEFECT)) {
-            Some(line) => Err(format!("{} found a defect of its own: {line}", NAMES[place])),
+            Some(line) => Err(format!("{} found a defect of its own: {line}", NAMES[index])),
             None => Ok(()),
         }
     }
 
     /// Waits for the end of a process that was asked for, or brought about.
-    fn end(&mut self, place: usize, why: &str) -> Result<ExitStatus, String> {
+    fn end(&mut self, index: usize, why: &str) -> Result<ExitStatus, String> {
         let deadline = Instant::now() + END;
         loop {
-            if let Some(status) = self.clusters[place].has_ended() {
-                self.figures.note(place, 0);
-                self.check_output(place)?;
+            if let Some(status) = self.clusters[index].has_ended() {
+                self.figures.note(index, 0);
+                self.check_output(index)?;
                 return Ok(status);
             }
             if Instant::now() > deadline {
-                return Err(format!("{} still runs {END:?} after {why}", NAMES[place]));
+                return Err(format!("{} still runs {END:?} after {why}", NAMES[index]));
             }
             sleep(LOOK);
         }
     }
 
-    pub(super) fn kill(&mut self, place: usize) -> Result<(), String> {
-        self.clusters[place].tell("KILL");
-        self.end(place, "it was killed").map(drop)
+    pub(super) fn kill(&mut self, index: usize) -> Result<(), String> {
+        self.clusters[index].tell("KILL");
+        self.end(index, "it was killed").map(drop)
     }
 
     /// Asks a member to stop, which it must do in good order.
-    pub(super) fn stop(&mut self, place: usize) -> Result<(), String> {
-        self.clusters[place].tell("INT");
-        let status = self.end(place, "it was asked to stop")?;
+    pub(super) fn stop(&mut self, index: usize) -> Result<(), String> {
+        self.clusters[index].tell("INT");
+        let status = self.end(index, "it was asked to stop")?;
         if status.success() {
             return Ok(());
         }
-        let output = self.clusters[place].output();
-        Err(format!("{} was asked to stop, and failed ({status}): {}", NAMES[place], last_lines(&output)))
+        let output = self.clusters[index].output();
+        Err(format!("{} was asked to stop, and failed ({status}): {}", NAMES[index], last_lines(&output)))
     }
 
-    pub(super) fn sleep(&self, place: usize) {
-        self.clusters[place].tell("STOP");
+    pub(super) fn sleep(&self, index: usize) {
+        self.clusters[index].tell("STOP");
     }
 
-    pub(super) fn wake(&self, place: usize) {
-        self.clusters[place].tell("CONT");
+    pub(super) fn wake(&self, index: usize) {
+        self.clusters[index].tell("CONT");
     }
 
     /// Stops all of them, one after the other.
     pub(super) fn stop_all(&mut self) -> Result<(), String> {
-        (0..self.clusters.len()).rev().try_for_each(|place| self.stop(place))
+        (0..self.clusters.len()).rev().try_for_each(|index| self.stop(index))
     }
 
     /// Leaves the files of all of them for a later diagnosis; where they are.

@@ -22,7 +22,7 @@ pub(super) enum Phase {
     /// Clients work, and things fail.
     Load,
     /// Nothing fails any more: every client finds out the outcome of its writes.
-    Settle,
+    Resolve,
     /// All clients stop.
     End,
 }

@@ -1,6 +1,6 @@
 //! Clients that create, change and delete, and keep account of acknowledged writes.
 //!
-//! Each object belongs to one client, and each write names the revision that it changes. So an unanswered write is settled once a later one is
+//! Each object belongs to one client, and each write names the revision that it changes. So an unanswered write is resolved once a later one is
 //! acknowledged. At any moment only a few states of an object are possible.
 
 use std::collections::BTreeMap;
@@ -113,61 +113,61 @@ impl Writer {
     /// Writes until the load ends, then finds out the state of each object, and returns those that are there.
     pub(super) async fn run(mut self, pause: Duration) -> Result<BTreeMap<String, Written>, String> {
         while self.shared.phase() == Phase::Load {
-            let place = self.rng.usize(..self.items.len());
-            self.write(place).await?;
+            let index = self.rng.usize(..self.items.len());
+            self.write(index).await?;
             let rest = pause.mul_f64(2.0 * self.rng.f64());
             self.shared.rest(rest).await;
         }
         let deadline = Instant::now() + HEALING;
-        for place in 0..self.items.len() {
-            while self.shared.phase() == Phase::Settle && !self.items[place].open.is_empty() {
+        for index in 0..self.items.len() {
+            while self.shared.phase() == Phase::Resolve && !self.items[index].open.is_empty() {
                 if Instant::now() > deadline {
-                    let name = &self.items[place].name;
+                    let name = &self.items[index].name;
                     return Err(format!("no write of {name} was acknowledged within {HEALING:?} of the last failure"));
                 }
-                self.write(place).await?;
+                self.write(index).await?;
                 tokio::time::sleep(AGAIN).await;
             }
         }
         Ok(self.items.into_iter().filter_map(|item| Some((item.name, item.written?))).collect())
     }
 
-    async fn write(&mut self, place: usize) -> Result<(), String> {
-        if !self.items[place].open.is_empty() && !self.look(place).await? {
+    async fn write(&mut self, index: usize) -> Result<(), String> {
+        if !self.items[index].open.is_empty() && !self.look(index).await? {
             return Ok(());
         }
         self.count += 1;
         let shared = Arc::clone(&self.shared);
         let server = shared.server(&mut self.rng);
-        let item = &self.items[place];
+        let item = &self.items[index];
         let may_go = shared.phase() == Phase::Load && Instant::now() > item.kept_until;
         match item.written {
             None => {
                 let text = self.text();
-                let name = &self.items[place].name;
+                let name = &self.items[index].name;
                 let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},
                     "data": {"count": self.count.to_string(), "text": text}});
                 let answer = server.ask("POST", &collection(), JSON, object.to_string().into_bytes()).await;
-                self.take(place, Open::Put(self.count), answer)
+                self.take(index, Open::Put(self.count), answer)
             }
             Some(written) if may_go && self.rng.u32(..DELETIONS) == 0 => {
                 let options = json!({"apiVersion": "v1", "kind": "DeleteOptions",
                     "preconditions": {"resourceVersion": written.revision.to_string()}});
                 let path = format!("{}/{}", collection(), item.name);
                 let answer = server.ask("DELETE", &path, JSON, options.to_string().into_bytes()).await;
-                self.take(place, Open::Deletion, answer)
+                self.take(index, Open::Deletion, answer)
             }
             Some(written) => {
-                let answer = self.change(server, place, written.revision).await;
-                self.take(place, Open::Put(self.count), answer)
+                let answer = self.change(server, index, written.revision).await;
+                self.take(index, Open::Put(self.count), answer)
             }
         }
     }
 
     /// Changes an object in one of the ways that there are.
-    async fn change(&mut self, server: &Server, place: usize, revision: u64) -> Result<Answer, String> {
+    async fn change(&mut self, server: &Server, index: usize, revision: u64) -> Result<Answer, String> {
         let text = self.text();
-        let item = &self.items[place];
+        let item = &self.items[index];
         let path = format!("{}/{}", collection(), item.name);
         let (revision, count) = (revision.to_string(), self.count.to_string());
         let change = json!({"apiVersion": "v1", "kind": "ConfigMap",
@@ -188,7 +188,7 @@ impl Writer {
             Err(why) => !why.contains("ConnectionRefused"),
         };
         if kind == APPLY && may_come_late {
-            self.items[place].kept_until = Instant::now() + UNDER_WAY;
+            self.items[index].kept_until = Instant::now() + UNDER_WAY;
         }
         answer
     }
@@ -200,13 +200,13 @@ impl Writer {
     }
 
     /// Takes the answer to a write, or that there was none.
-    fn take(&mut self, place: usize, sent: Open, answer: Result<Answer, String>) -> Result<(), String> {
-        let item = &mut self.items[place];
+    fn take(&mut self, index: usize, sent: Open, answer: Result<Answer, String>) -> Result<(), String> {
+        let item = &mut self.items[index];
         match answer {
             Ok(answer) if matches!(answer.code, 200 | 201) => match sent {
                 Open::Deletion => {
                     self.shared.acknowledge();
-                    self.items[place] = self.item();
+                    self.items[index] = self.item();
                 }
                 Open::Put(count) => {
                     let written = read_answer(&answer)?;
@@ -218,7 +218,7 @@ impl Writer {
                         ));
                     }
                     self.shared.acknowledge();
-                    self.note(place, written);
+                    self.note(index, written);
                 }
             },
             // An earlier write was done that was not answered: which, the next look says.
@@ -242,10 +242,10 @@ impl Writer {
     }
 
     /// Reads an object with open writes. Whether there was an answer.
-    async fn look(&mut self, place: usize) -> Result<bool, String> {
+    async fn look(&mut self, index: usize) -> Result<bool, String> {
         let shared = Arc::clone(&self.shared);
         let server = shared.server(&mut self.rng);
-        let item = &self.items[place];
+        let item = &self.items[index];
         let answer = server.get(&format!("{}/{}", collection(), item.name)).await;
         let Item { name, written, open, .. } = item;
         match answer {
@@ -259,13 +259,13 @@ impl Writer {
                             "{address} has {name} as {found:?}; acknowledged was {written:?}, and open are {open:?}"
                         ));
                     }
-                    self.note(place, found);
+                    self.note(index, found);
                 }
                 Ok(true)
             }
             Ok(answer) if answer.code == 404 => {
                 if open.contains(&Open::Deletion) {
-                    self.items[place] = self.item();
+                    self.items[index] = self.item();
                 } else if let Some(written) = written {
                     let address = &server.address;
                     return Err(format!("{address} has no {name}, which was acknowledged as {written:?}"));
@@ -277,8 +277,8 @@ impl Writer {
     }
 
     /// An object is known to be so: every write that named an earlier revision is done or refused.
-    fn note(&mut self, place: usize, written: Written) {
-        let item = &mut self.items[place];
+    fn note(&mut self, index: usize, written: Written) {
+        let item = &mut self.items[index];
         item.written = Some(written);
         item.open.clear();
         for watcher in &self.watchers {

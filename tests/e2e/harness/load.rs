@@ -170,8 +170,8 @@ fn is_whole(answer: &[u8]) -> bool {
 /// Spreads requests over the addresses, each on a new connection. Returns the number of answers from each pod.
 #[track_caller]
 pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {
-    let asking = addresses.iter().enumerate().map(|(place, address)| {
-        let (address, share) = (address.clone(), (requests + place) / addresses.len());
+    let asking = addresses.iter().enumerate().map(|(index, address)| {
+        let (address, share) = (address.clone(), (requests + index) / addresses.len());
         thread::spawn(move || {
             let mut counts = BTreeMap::<String, usize>::new();
             for _ in 0..share {

@@ -110,13 +110,13 @@ pub(crate) fn missing(needs: &[Need]) -> Option<String> {
 }
 
 /// How many of the tests that run at a time one with these needs counts for.
-pub(crate) fn places(needs: &[Need]) -> u32 {
-    let places = needs.iter().map(|need| match need {
+pub(crate) fn slots(needs: &[Need]) -> u32 {
+    let slots = needs.iter().map(|need| match need {
         Need::Busy => 3,
         Need::Members(count) => (*count).min(2),
         _ => 1,
     });
-    places.max().unwrap_or(1)
+    slots.max().unwrap_or(1)
 }
 
 /// Lets this process have as many files open as the system allows: clusters run in it, with their clients.

@@ -109,7 +109,7 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
     // The modules take turns, because the tests of one module compete for one resource, such as Docker or the compiler.
     tests.sort_by_key(|(row, test)| {
         let is_busy = test.needs.contains(&Need::Busy);
-        let round = if is_busy { *row } else { *row / needs::places(test.needs) as usize };
+        let round = if is_busy { *row } else { *row / needs::slots(test.needs) as usize };
         (test.needs.contains(&Need::Alone), !is_busy, round)
     });
     let run = Arc::new(Run {

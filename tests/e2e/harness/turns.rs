@@ -12,37 +12,37 @@ use super::needs::{self, Need};
 /// How many tests run at a time for each processor: they wait most of the time.
 const TESTS_A_PROCESSOR: usize = 3;
 
-/// The places of this process's tests.
+/// The slots of this process's tests.
 #[derive(Debug)]
 pub(crate) struct Turns {
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     all: u32,
 }
 
 /// A test's part of the machine, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Turn {
-    _places: OwnedSemaphorePermit,
+    _slots: OwnedSemaphorePermit,
     _machine: File,
 }
 
 impl Turns {
-    /// As many places as are asked for, or as the machine has processors for.
+    /// As many slots as are asked for, or as the machine has processors for.
     pub(crate) fn new(asked: Option<usize>) -> Self {
         let processors = available_parallelism().map_or(1, usize::from);
         // Where all clusters have one address, two of them would take the same node port.
-        // The odd place lets a small test run beside tests of several members, which count as two and leave the processors idle.
+        // The odd slot lets a small test run beside tests of several members, which count as two and leave the processors idle.
         let usual = if address::is_own_possible() { processors * TESTS_A_PROCESSOR + 1 } else { 1 };
         let all = asked.unwrap_or(usual).max(1);
-        Self { places: Arc::new(Semaphore::new(all)), all: all as u32 }
+        Self { slots: Arc::new(Semaphore::new(all)), all: all as u32 }
     }
 
     /// Waits until the machine has room for a test with these needs. Tests get their turns in the order in which they ask.
     pub(crate) fn wait(&self, needs: &[Need]) -> Turn {
-        let places = Arc::clone(&self.places).acquire_many_owned(needs::places(needs).min(self.all));
+        let slots = Arc::clone(&self.slots).acquire_many_owned(needs::slots(needs).min(self.all));
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime starts");
-        let places = runtime.block_on(places).expect("the places are never closed");
-        Turn { _places: places, _machine: machine(needs.contains(&Need::Alone)) }
+        let slots = runtime.block_on(slots).expect("the slots are never closed");
+        Turn { _slots: slots, _machine: machine(needs.contains(&Need::Alone)) }
     }
 }
 

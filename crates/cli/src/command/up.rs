@@ -254,7 +254,7 @@ async fn start(
                     *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
                     // The user may need this terminal to start the other members.
                     if up.background.detach && coracle::last_members(directory).is_ok_and(|others| !others.is_empty()) {
-                        background::settle(&down_command(up, data_dir, None));
+                        background::release_terminal(&down_command(up, data_dir, None));
                     }
                 }
             }
@@ -392,7 +392,7 @@ async fn serve(
         () = stop.as_mut() => return stopped(cluster, data_dir),
     }
     if up.background.unattended {
-        background::settle(&down_command(up, data_dir, written.as_ref()));
+        background::release_terminal(&down_command(up, data_dir, written.as_ref()));
     } else {
         say("Press Ctrl-C to stop.");
     }
