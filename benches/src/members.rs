@@ -253,7 +253,7 @@ fn compare(report: &mut Report, clients: usize, ours: &Measured, theirs: &Measur
     report.figure(&what, ours.rate, "/s", Target::None);
     report.figure("  three members of etcd", theirs.rate, "/s", Target::None);
     report.figure("  ratio", ours.rate / theirs.rate, "", Target::AtLeast(1.0));
-    report.time("  their median", ours.quantile(0.5), Target::None);
+    report.time("  median", ours.quantile(0.5), Target::None);
     report.time("  99 % within", ours.quantile(0.99), Target::None);
     report.time("  99 % of etcd's within", theirs.quantile(0.99), Target::None);
     let ratio = ours.quantile(0.99).as_secs_f64() / theirs.quantile(0.99).as_secs_f64();

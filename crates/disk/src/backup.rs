@@ -241,7 +241,7 @@ pub fn write_backup(file: &Path, pieces: BackupPieces) -> Result<(), Error> {
 pub(crate) fn write_backup_on(files: &dyn Files, file: &Path, mut pieces: BackupPieces) -> Result<(), Error> {
     let failed = |source| Error::file("write", file, source);
     if files.is_there(file) {
-        return Err(Error::new(ErrorKind::Invalid, format!("{} is there already", file.display())));
+        return Err(Error::new(ErrorKind::Invalid, format!("{} already exists", file.display())));
     }
     durable::replace_with(files, file, |out| pieces.try_for_each(|piece| out.write_all(&piece))).map_err(failed)
 }

@@ -1,4 +1,4 @@
-//! `coracle keys`: the key that a cluster's data is sealed with.
+//! `coracle keys`: the key that a cluster's data is encrypted with.
 
 use anyhow::Result;
 

@@ -57,7 +57,7 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Res
 
 fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
     let summary = coracle::inspect_backup(file, &opened_by(key)?)?;
-    let sealed_with = match &summary.key_file {
+    let encrypted_by = match &summary.key_file {
         Some(key) => format!("the key in {}", key.display()),
         None => "a passphrase".into(),
     };
@@ -67,7 +67,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
         ("Incarnation", incarnation),
         ("Saved at", &summary.saved_at),
         ("Saved by", &format!("Coracle {}, format {}", summary.version, summary.format)),
-        ("Sealed with", &sealed_with),
+        ("Encrypted by", &encrypted_by),
         ("Revision", &summary.revision.to_string()),
         ("Index", &summary.index.to_string()),
         ("Term", &summary.term.to_string()),
