@@ -41,7 +41,7 @@ const STATISTICS_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 
 async fn statistics(process: &Process) -> Option<coracle_engine::Statistics> {
     let (reply, statistics) = tokio::sync::oneshot::channel();
-    process.replica.brain.try_send(Message::Statistics(reply));
+    process.replica.brain.try_send(crate::brain::Message::Statistics(reply));
     tokio::time::timeout(STATISTICS_WAIT, statistics).await.ok()?.ok()
 }
 
