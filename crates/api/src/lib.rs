@@ -21,6 +21,7 @@ mod metadata;
 pub mod name;
 mod object;
 pub mod openapi;
+pub mod outgoing;
 pub mod patch;
 pub mod percent;
 pub mod pod;

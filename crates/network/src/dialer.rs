@@ -213,6 +213,14 @@ pub fn dial_from_pod<'a>(
     })
 }
 
+/// Whether a name or an address of a guest leads to no pod and no Service.
+pub(crate) fn leaves_cluster(plane: &DataPlane, from: &Uid, host: &str) -> bool {
+    match meaning(&plane.view(), from, host) {
+        Name::Address(address) => !address.is_loopback() && !plane.is_in_cluster(address),
+        name => matches!(name, Name::Outside(_)),
+    }
+}
+
 /// A connection to a port of a service. When the endpoint ends before it begins the request, another takes over.
 pub(crate) async fn dial_service(plane: &Arc<DataPlane>, to: ServicePort) -> Result<ByteStream, OpenError> {
     let open = count(plane, &to);

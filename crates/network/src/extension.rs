@@ -2,8 +2,6 @@
 //!
 //! It speaks HTTP/1.1 over TLS, through the Dialer. It follows no redirection and reads no review: the caller judges the answer.
 
-mod trust;
-
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -31,6 +29,7 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 use crate::DataPlane;
 use crate::dialer::{self, ServicePort};
 use crate::scale_to_zero::is_scaled;
+use crate::trust::{self, Authorities};
 use crate::tunnel::{StreamPermit, proxy};
 
 /// How many connections wait for their next call.
@@ -224,7 +223,13 @@ impl Client {
             return Ok(stream);
         }
         let name = ServerName::try_from(server.endpoint.server_name()).map_err(|error| error.to_string())?;
-        let connector = TlsConnector::from(trust::config(&self.provider, server)?);
+        let authorities = match server.ca_bundle.as_deref() {
+            None => None,
+            Some([]) => Some(vec![Authorities::of_machine()]),
+            Some(bundle) => Some(vec![Authorities::of_pem(bundle)?]),
+        };
+        let connector =
+            TlsConnector::from(Arc::new(trust::config(&self.provider, authorities, server.identity.clone())?));
         let secured = connector.connect(name, stream.compat()).await.map_err(|error| trust::explain(&error))?;
         Ok(Box::pin(secured.compat()))
     }

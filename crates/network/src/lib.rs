@@ -13,6 +13,7 @@ pub mod dialer;
 pub mod dns;
 mod ending;
 pub mod extension;
+pub mod guest_http;
 #[cfg(target_os = "linux")]
 pub mod host_network;
 pub mod ingress;
@@ -25,6 +26,7 @@ pub mod services;
 #[cfg(test)]
 mod testing;
 pub mod traffic;
+mod trust;
 pub mod tunnel;
 
 pub use ending::Ending;

@@ -23,6 +23,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 #[track_caller]
 fn resource(kind: &str) -> GroupResource {
     match kind {
+        "ConfigMap" => r::CONFIG_MAPS,
         "Deployment" => r::DEPLOYMENTS,
         "EndpointSlice" => r::ENDPOINT_SLICES,
         "Ingress" => r::INGRESSES,

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use coracle_api::events::EventType;
 use coracle_api::typed::{self, List, VolumeMount};
+use coracle_api::outgoing::ALLOWED_HOSTS;
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
@@ -233,6 +234,11 @@ impl Container {
         self.ready && !self.says_unready
     }
 
+    /// Whether it runs for the first time, and only [`READY_AFTER`] keeps it from being ready.
+    pub(crate) fn is_about_to_be_ready(&self) -> bool {
+        self.ready_at.is_some() && self.instance == Some(0) && matches!(self.role, Role::Main | Role::Sidecar)
+    }
+
     /// Its program said whether it is ready.
     pub(crate) fn readiness_said(&mut self, id: &ContainerId, ready: bool) {
         if self.is_alive() && self.instance == Some(id.instance) {
@@ -369,6 +375,12 @@ impl Container {
         let features = runtime.map(|runtime| &runtime.features).ok_or("the container has no runtime yet")?;
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
+            // To ignore the annotation would leave open what the user believes closed.
+            Some(RuntimeKind::Container) if pod.value()["metadata"]["annotations"][ALLOWED_HOSTS].is_string() => {
+                return Err(format!(
+                    "the annotation {ALLOWED_HOSTS} restricts only WebAssembly; use a NetworkPolicy for a pod with containers"
+                ));
+            }
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => Security::default(),
         };

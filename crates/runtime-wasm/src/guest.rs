@@ -15,7 +15,6 @@ use crate::flow::{GuestIn, GuestOut};
 use crate::limiter::Limiter;
 use crate::memory::InstanceMemory;
 use crate::open_files::OpenFiles;
-use crate::outgoing::Outgoing;
 use crate::platform::Platform;
 use crate::program::Code;
 use crate::shared::Shared;
@@ -34,7 +33,6 @@ pub(crate) struct Guest {
     /// WASI 0.1's context, which carries that of 0.2.
     pub(crate) wasi: WasiP1Ctx,
     http: WasiHttpCtx,
-    outgoing: Outgoing,
     /// The state shared with the container's other instances.
     pub(crate) platform: Arc<Platform>,
     pub(crate) surroundings: Arc<Surroundings>,
@@ -62,7 +60,7 @@ impl WasiView for Guest {
 impl WasiHttpView for Guest {
     fn http(&mut self) -> WasiHttpCtxView<'_> {
         let WasiCtxView { table, .. } = self.wasi.ctx();
-        WasiHttpCtxView { hooks: &mut self.outgoing, table, ctx: &mut self.http }
+        WasiHttpCtxView { hooks: &mut self.network, table, ctx: &mut self.http }
     }
 }
 
@@ -139,7 +137,6 @@ impl Environment {
         let uid = self.id.pod.clone();
         let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
         let wasi = self.context(code, &pod.files, shared)?;
-        let outgoing = Outgoing::new(Arc::clone(host), uid.clone(), pod.files.clone());
         let network = GuestNetwork {
             network: Arc::clone(&shared.network),
             host: Arc::clone(host),
@@ -152,7 +149,6 @@ impl Environment {
         let guest = Guest {
             wasi,
             http: WasiHttpCtx::new(),
-            outgoing,
             platform: Arc::clone(&self.platform),
             surroundings: Arc::clone(&self.surroundings),
             network,

@@ -31,6 +31,7 @@ mod thread_time;
 mod virtual_core;
 mod wakes;
 
+mod allowed_hosts;
 mod binary;
 mod compiler;
 mod engine;

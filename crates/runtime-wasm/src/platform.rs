@@ -10,15 +10,17 @@ mod logging;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use coracle_runtime::{ContainerId, ContainerSpec, LogStream, RuntimeEvent, RuntimeHost, Sandbox};
 use tokio::sync::watch;
 use wasmtime::component::Linker;
 
+use crate::allowed_hosts::HostFilter;
 use crate::container::Ending;
 use crate::guest::Guest;
+use crate::outgoing::HttpClient;
 use crate::stdio::{Log, Outputs};
 
 pub(crate) use lifecycle::{INTERFACE as LIFECYCLE, TERMINATION};
@@ -31,6 +33,10 @@ pub(crate) struct Platform {
     pub(crate) log: Log,
     /// The request to end the container.
     pub(crate) ending: watch::Sender<Ending>,
+    /// The hosts that its guests may call.
+    pub(crate) hosts: HostFilter,
+    /// The client of its outgoing requests, from the first one on.
+    pub(crate) http: OnceLock<HttpClient>,
     pod: Pod,
     readiness: lifecycle::Readiness,
     /// The ports on which its clients expect it, and whether it was told that it listens on one of them.
@@ -58,24 +64,29 @@ struct Pod {
 
 impl Platform {
     /// For a new container. Labels and annotations are kept only where the program can ask for them.
+    ///
+    /// The error names a malformed annotation.
     pub(crate) fn new(
         host: &Arc<dyn RuntimeHost>,
         sandbox: &Sandbox,
         spec: &ContainerSpec,
         outputs: &Arc<Outputs>,
         asks_for_pod: bool,
-    ) -> Self {
+    ) -> Result<Self, String> {
+        let log = Log::new(Arc::clone(host), spec.id.clone(), LogStream::Stderr, Arc::clone(outputs));
         let pod = if asks_for_pod { Pod::of(sandbox, spec) } else { Pod::default() };
-        Self {
+        Ok(Self {
             container: spec.id.clone(),
             host: Arc::clone(host),
-            log: Log::new(Arc::clone(host), spec.id.clone(), LogStream::Stderr, Arc::clone(outputs)),
+            hosts: HostFilter::new(spec, log.clone())?,
+            http: OnceLock::new(),
+            log,
             ending: watch::Sender::new(Ending::No),
             pod,
             readiness: lifecycle::Readiness::default(),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
-        }
+        })
     }
 
     /// A guest listens on a port: the first that its container's spec names makes the container ready where no probe does.

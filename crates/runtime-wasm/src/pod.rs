@@ -164,7 +164,8 @@ impl PodWorker {
         let node_files = self.node_files.clone();
         let prepared = blocking(move || dir.prepare(&wanted, &node_files)).await.map_err(ContainerError::Create)?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
-        let platform = Platform::new(&shared.host, sandbox, &spec, &outputs, program.asks_for_pod);
+        let platform = Platform::new(&shared.host, sandbox, &spec, &outputs, program.asks_for_pod)
+            .map_err(ContainerError::Create)?;
         let surroundings = Surroundings {
             args: arguments(&spec, &image.config.entrypoint, &image.config.cmd),
             env: environment(&spec, sandbox, &image.config.env),

@@ -116,6 +116,8 @@ pub(crate) enum Fault {
     Unreachable,
     #[error("connection refused")]
     Refused,
+    #[error("the pod does not allow this host")]
+    Denied,
     #[error("the connection is broken")]
     Broken,
     #[error("timed out")]

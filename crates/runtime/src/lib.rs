@@ -519,6 +519,42 @@ pub struct Destination {
 /// A connection that is being opened.
 pub type Connecting = Pin<Box<dyn Future<Output = Result<ByteStream, OpenError>> + Send>>;
 
+/// A connection for a guest's HTTP requests.
+pub struct HttpConnection {
+    /// The bytes, after TLS where the request asked for it.
+    pub stream: ByteStream,
+    /// Whether the TLS handshake chose HTTP/2.
+    pub is_http2: bool,
+    /// Whether the same container may send further requests on it.
+    pub is_reusable: bool,
+}
+
+impl fmt::Debug for HttpConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpConnection").field("is_http2", &self.is_http2).finish_non_exhaustive()
+    }
+}
+
+/// Why a guest has no connection for an HTTP request. Each text is a sentence for the container's log.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HttpConnectError {
+    /// The dial failed.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The pod names an authority or a client certificate that the host cannot read.
+    #[error("{0}")]
+    Configuration(String),
+    /// The host refused the server's certificate.
+    #[error("{0}")]
+    Certificate(String),
+    /// The TLS handshake failed for another reason.
+    #[error("{0}")]
+    Handshake(String),
+}
+
+/// A connection for HTTP requests that is being opened.
+pub type ConnectingHttp = Pin<Box<dyn Future<Output = Result<HttpConnection, HttpConnectError>> + Send>>;
+
 /// A name that is being looked up: its addresses, one at least.
 pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>> + Send>>;
 
@@ -547,6 +583,15 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
 
     /// A guest of a pod opens a TCP connection: the one Dialer decides where it goes.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting;
+
+    /// A guest of a pod opens a connection for HTTP requests. With `is_tls` the host speaks TLS and verifies the server.
+    fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
+        if is_tls {
+            return Box::pin(std::future::ready(Err(HttpConnectError::Configuration("this host has no TLS".into()))));
+        }
+        let connecting = self.connect(from, to);
+        Box::pin(async move { Ok(HttpConnection { stream: connecting.await?, is_http2: false, is_reusable: false }) })
+    }
 
     /// The logins of the user that runs the node. The runtime asks only for a pull, and tries them after the pod's own.
     fn logins(&self, image: &str) -> FindingLogins {

@@ -5,10 +5,10 @@ use std::sync::{Arc, Weak};
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
-use coracle_network::dialer;
+use coracle_network::{dialer, guest_http};
 use coracle_runtime::{
-    Connecting, ContainerId, Destination, KeyValueAnswering, KeyValueCall, KeyValueError, LOG_TAIL_BYTES,
-    LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
+    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall, KeyValueError,
+    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
 };
 use tokio::sync::mpsc;
 
@@ -77,6 +77,11 @@ impl RuntimeHost for Host {
             let process = process?;
             dialer::dial_from_pod(&process.data_plane, &from, &to).await
         })
+    }
+
+    fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
+        let (process, from, tls) = (self.process(), from.clone(), is_tls.then(crate::tls::provider));
+        Box::pin(async move { guest_http::connect(&process?.data_plane, &from, &to, tls.as_ref()).await })
     }
 
     #[cfg(feature = "wasm")]

@@ -6,13 +6,12 @@ use std::sync::{Arc, RwLock};
 use coracle_api::ObjectKey;
 use coracle_store::View;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 use super::IngressTls;
 use super::routes::Routes;
+use crate::trust::certified_key;
 
 /// The certificates by host, as `find` knows hosts.
 #[derive(Debug)]
@@ -51,7 +50,7 @@ impl Certificates {
             let known = known.filter(|(revision, _)| *revision == object.revision());
             let (revision, key) = match known {
                 Some(known) => known.clone(),
-                None => match self.read(&object.value(None)) {
+                None => match certified_key(&object.value(None), &self.provider) {
                     Ok(key) => (object.revision(), Some(Arc::new(key))),
                     Err(why) => {
                         wrong.push((secret.clone(), why));
@@ -71,23 +70,6 @@ impl Certificates {
     pub(super) fn readable(&self) -> Vec<ObjectKey> {
         let state = self.state.read().expect("nothing panics while it holds the lock");
         state.read.iter().filter(|(_, (_, key))| key.is_some()).map(|(secret, _)| secret.clone()).collect()
-    }
-
-    fn read(&self, secret: &serde_json::Value) -> Result<CertifiedKey, String> {
-        use base64::Engine as _;
-
-        let field = |name: &str| {
-            let text = secret["data"][name].as_str().ok_or_else(|| format!("it has no {name}"))?;
-            base64::engine::general_purpose::STANDARD.decode(text).map_err(|error| format!("{name}: {error}"))
-        };
-        let (certificate, key) = (field("tls.crt")?, field("tls.key")?);
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&certificate).collect();
-        let chain = chain.map_err(|error| format!("tls.crt: {error}"))?;
-        if chain.is_empty() {
-            return Err("tls.crt holds no certificate".into());
-        }
-        let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| format!("tls.key: {error}"))?;
-        CertifiedKey::from_der(chain, key, &self.provider).map_err(|error| format!("key and certificate: {error}"))
     }
 
     fn of(&self, host: &str) -> Option<Arc<CertifiedKey>> {

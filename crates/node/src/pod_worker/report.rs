@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::setup::Sandbox;
 use super::{Context, PodWorker, Step};
 use crate::RequestId;
+use crate::container::Container;
 use crate::context::Purpose;
 use crate::pod_spec::digest;
 use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
@@ -51,7 +52,7 @@ pub(super) struct Report {
     revision: Revision,
     /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
-    /// The worker advanced while that request was in flight, so the status may have changed.
+    /// The worker advanced while that request was in flight or the report was held back, so the status may have changed.
     outdated: bool,
     backoff: Backoff,
     /// When the next patch is due: once nothing else happens, or after a refusal.
@@ -143,6 +144,11 @@ impl PodWorker {
             return;
         }
         self.report.due = None;
+        // Without a readiness probe a kubelet reports `Running` and `Ready` in one status, and clients rely on that.
+        if self.step == Step::Running && self.containers.iter().any(Container::is_about_to_be_ready) {
+            self.report.outdated = true;
+            return;
+        }
         if !self.report.frozen {
             let mut conditions = std::mem::take(&mut self.report.conditions);
             let status = self.status_parts(&context.shared.config).build(&mut conditions, now.wall);

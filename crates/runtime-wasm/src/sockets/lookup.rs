@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::sync::OwnedSemaphorePermit;
@@ -19,6 +20,8 @@ pub(crate) enum LookupFault {
     InvalidName,
     /// The pod looks up as many as it may.
     TooMany,
+    /// The pod's allowed hosts lack the name.
+    Denied,
     /// The name has no address.
     Unresolvable,
 }
@@ -46,13 +49,18 @@ impl Lookup {
         let permit = net.pod.socket().ok_or(LookupFault::TooMany)?;
         let state = if let Ok(address) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
             State::Found(Ok(vec![address.to_canonical()].into_iter()))
+        } else if !net.platform.hosts.allows_lookup(name) {
+            return Err(LookupFault::Denied);
         } else {
             // The node may ask its own resolver over a socket.
             let descriptor = net.pod.files.acquire().map_err(|_| LookupFault::TooMany)?;
             let resolving = net.host.resolve(&net.uid, name);
+            let (platform, name) = (Arc::clone(&net.platform), name.to_owned());
             State::Asking(net.io.spawn(async move {
                 let _descriptor = descriptor;
-                resolving.await.map_err(|_| LookupFault::Unresolvable)
+                let addresses = resolving.await.map_err(|_| LookupFault::Unresolvable)?;
+                platform.hosts.note_lookup(&name, &addresses);
+                Ok(addresses)
             }))
         };
         Ok(Self { state, _permit: permit })

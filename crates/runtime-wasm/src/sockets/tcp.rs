@@ -283,6 +283,9 @@ impl TcpSocket {
         if !is_remote(to) || !self.family.admits(to.ip()) {
             return Err(Fault::InvalidArgument);
         }
+        if self.net.pod.side(to.ip()).is_none() && !self.net.platform.hosts.allows_socket(to) {
+            return Err(Fault::Denied);
+        }
         // More than the container may have: that ends the guest, before anything is opened.
         let held = self.net.memory.hold(CONNECTION_BYTES)?;
         let (port, claim) = match std::mem::replace(&mut self.state, State::New) {

@@ -119,6 +119,10 @@ impl Mailbox {
                 Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
             }
         }
+        // An answer to a client has its flow already, and needs no permission.
+        if !self.net.platform.hosts.allows_socket(to) {
+            return;
+        }
         let Ok(held) = self.net.memory.hold(2 * FLOW_BUFFER) else { return };
         let Some((number, outgoing)) = self.begin(to) else { return };
         let Some(mailbox) = self.itself.upgrade() else { return };

@@ -55,6 +55,7 @@ fn code(fault: Fault) -> ErrorCode {
         Fault::NotBindable => ErrorCode::AddressNotBindable,
         Fault::InUse => ErrorCode::AddressInUse,
         Fault::Unreachable => ErrorCode::RemoteUnreachable,
+        Fault::Denied => ErrorCode::AccessDenied,
         Fault::Refused => ErrorCode::ConnectionRefused,
         Fault::Broken => ErrorCode::ConnectionReset,
         Fault::Timeout => ErrorCode::Timeout,
@@ -145,6 +146,7 @@ fn lookup_code(fault: LookupFault) -> ErrorCode {
     match fault {
         LookupFault::InvalidName => ErrorCode::InvalidArgument,
         LookupFault::TooMany => ErrorCode::NewSocketLimit,
+        LookupFault::Denied => ErrorCode::AccessDenied,
         LookupFault::Unresolvable => ErrorCode::NameUnresolvable,
     }
 }

@@ -35,6 +35,7 @@ fn code(fault: Fault) -> ErrorCode {
         Fault::NotBindable => ErrorCode::AddressNotBindable,
         Fault::InUse => ErrorCode::AddressInUse,
         Fault::Unreachable => ErrorCode::RemoteUnreachable,
+        Fault::Denied => ErrorCode::AccessDenied,
         Fault::Refused => ErrorCode::ConnectionRefused,
         Fault::Broken => ErrorCode::ConnectionBroken,
         Fault::Timeout => ErrorCode::Timeout,
@@ -97,6 +98,7 @@ fn lookup_code(fault: LookupFault) -> LookupCode {
     match fault {
         LookupFault::InvalidName => LookupCode::InvalidArgument,
         LookupFault::TooMany => LookupCode::TemporaryResolverFailure,
+        LookupFault::Denied => LookupCode::AccessDenied,
         LookupFault::Unresolvable => LookupCode::NameUnresolvable,
     }
 }

@@ -1,24 +1,28 @@
-//! Which certificates of webhooks and aggregated API servers the client accepts.
+//! The TLS settings of the clients that call webhooks, aggregated API servers and the servers of guests.
 
 use std::sync::{Arc, LazyLock};
 
+use base64::Engine as _;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::sign::SingleCertAndKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use serde_json::Value;
 
-use super::Server;
+/// The end of the explanation for a certificate that no trusted authority signed.
+pub(crate) const UNKNOWN_AUTHORITY: &str = "certificate signed by unknown authority";
 
-/// The machine's authorities, read when the first server without a bundle is called.
+/// The machine's authorities, read at their first use.
 static MACHINE: LazyLock<Arc<Authorities>> =
     LazyLock::new(|| Authorities::of(rustls_native_certs::load_native_certs().certs));
 
+/// A set of trusted certificates.
 #[derive(Debug)]
-struct Authorities {
+pub(crate) struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
 }
@@ -30,10 +34,11 @@ impl Authorities {
         Arc::new(Self { certificates, roots })
     }
 
-    fn of_bundle(bundle: &[u8]) -> Result<Arc<Self>, String> {
-        if bundle.is_empty() {
-            return Ok(Arc::clone(&MACHINE));
-        }
+    pub(crate) fn of_machine() -> Arc<Self> {
+        Arc::clone(&MACHINE)
+    }
+
+    pub(crate) fn of_pem(bundle: &[u8]) -> Result<Arc<Self>, String> {
         let found = Self::of(CertificateDer::pem_slice_iter(bundle).map_while(Result::ok).collect());
         if found.roots.is_empty() {
             return Err("unable to load root certificates: unable to parse bytes as PEM block".into());
@@ -42,28 +47,49 @@ impl Authorities {
     }
 }
 
-/// The TLS settings for one server.
-pub(super) fn config(provider: &Arc<CryptoProvider>, server: &Server) -> Result<Arc<ClientConfig>, String> {
-    let authorities = server.ca_bundle.as_deref().map(Authorities::of_bundle).transpose()?;
+/// The decoded value of a key of a Secret.
+pub(crate) fn secret_field(secret: &Value, name: &str) -> Result<Vec<u8>, String> {
+    let text = secret["data"][name].as_str().ok_or_else(|| format!("it has no {name}"))?;
+    base64::engine::general_purpose::STANDARD.decode(text).map_err(|error| format!("{name}: {error}"))
+}
+
+/// The certificate chain and the key of a Secret of type `kubernetes.io/tls`.
+pub(crate) fn certified_key(secret: &Value, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
+    let (certificate, key) = (secret_field(secret, "tls.crt")?, secret_field(secret, "tls.key")?);
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&certificate).collect();
+    let chain = chain.map_err(|error| format!("tls.crt: {error}"))?;
+    if chain.is_empty() {
+        return Err("tls.crt holds no certificate".into());
+    }
+    let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| format!("tls.key: {error}"))?;
+    CertifiedKey::from_der(chain, key, provider).map_err(|error| format!("key and certificate: {error}"))
+}
+
+/// The settings of a client that offers HTTP/1.1. Without `authorities` it accepts any certificate.
+pub(crate) fn config(
+    provider: &Arc<CryptoProvider>,
+    authorities: Option<Vec<Arc<Authorities>>>,
+    identity: Option<Arc<CertifiedKey>>,
+) -> Result<ClientConfig, String> {
     let verifier = Verifier { authorities, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    let mut config = match &server.identity {
-        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(identity)))),
+    let mut config = match identity {
+        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// A failed handshake in Go's words, where users search for them.
-pub(super) fn explain(error: &std::io::Error) -> String {
+pub(crate) fn explain(error: &std::io::Error) -> String {
     match error.get_ref().and_then(|source| source.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
-            "tls: failed to verify certificate: x509: certificate signed by unknown authority".into()
+            format!("tls: failed to verify certificate: x509: {UNKNOWN_AUTHORITY}")
         }
         Some(Error::InvalidCertificate(why)) => format!("tls: failed to verify certificate: x509: {why}"),
         Some(Error::InvalidMessage(_)) => "tls: first record does not look like a TLS handshake".into(),
@@ -74,7 +100,7 @@ pub(super) fn explain(error: &std::io::Error) -> String {
 #[derive(Debug)]
 struct Verifier {
     /// `None` for `insecureSkipTLSVerify`.
-    authorities: Option<Arc<Authorities>>,
+    authorities: Option<Vec<Arc<Authorities>>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -90,7 +116,7 @@ impl ServerCertVerifier for Verifier {
         let Some(authorities) = &self.authorities else { return Ok(ServerCertVerified::assertion()) };
         let parsed = ParsedCertificate::try_from(shown)?;
         // Go accepts a certificate that is itself in the bundle, as `openssl req -x509` makes it. webpki refuses that one.
-        if authorities.certificates.iter().any(|trusted| trusted.as_ref() == shown.as_ref()) {
+        if authorities.iter().flat_map(|set| &set.certificates).any(|trusted| trusted.as_ref() == shown.as_ref()) {
             let (_, own) = x509_parser::parse_x509_certificate(shown).map_err(|_| CertificateError::BadEncoding)?;
             let (validity, now) = (own.validity(), now.as_secs() as i64);
             if now < validity.not_before.timestamp() {
@@ -100,13 +126,23 @@ impl ServerCertVerifier for Verifier {
                 return Err(CertificateError::Expired.into());
             }
         } else {
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &authorities.roots,
-                intermediates,
-                now,
-                self.algorithms.all,
-            )?;
+            let mut verified = Err(CertificateError::UnknownIssuer.into());
+            for set in authorities {
+                // Another error, such as an expired certificate, comes from the right set and says more.
+                if let Err(Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )) = verified
+                {
+                    verified = verify_server_cert_signed_by_trust_anchor(
+                        &parsed,
+                        &set.roots,
+                        intermediates,
+                        now,
+                        self.algorithms.all,
+                    );
+                }
+            }
+            verified?;
         }
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())

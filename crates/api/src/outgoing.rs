@@ -1,0 +1,199 @@
+//! The annotations of a pod about the outgoing connections of its WebAssembly guests.
+
+use std::net::IpAddr;
+
+use crate::resources::{CONFIG_MAPS, SECRETS};
+use crate::{ObjectKey, name};
+
+/// The only hosts that the pod's guests may call. [`AllowedHosts::parse`] reads it.
+pub const ALLOWED_HOSTS: &str = "coracle.dev/allowed-hosts";
+/// The objects whose `ca.crt` has further authorities for HTTPS requests. [`authorities`] reads it.
+pub const AUTHORITIES: &str = "coracle.dev/tls-authorities";
+/// The name of the Secret whose `tls.crt` and `tls.key` the node shows to HTTPS servers.
+pub const CLIENT_CERTIFICATE: &str = "coracle.dev/tls-client-certificate";
+
+/// The most entries of [`ALLOWED_HOSTS`]. Each request is compared with all of them.
+const HOSTS_MAX: usize = 256;
+/// The most entries of [`AUTHORITIES`]. Each new connection reads all of them.
+const AUTHORITIES_MAX: usize = 8;
+
+/// Checks the value of an annotation. Annotations of other modules always pass.
+///
+/// # Errors
+///
+/// The broken rule, as a validation message.
+pub fn check(annotation: &str, value: &str) -> Result<(), String> {
+    match annotation {
+        ALLOWED_HOSTS => AllowedHosts::parse(value).map(drop),
+        AUTHORITIES => authorities("", value).map(drop),
+        CLIENT_CERTIFICATE if !name::dns_subdomain(value).is_empty() => Err("must be the name of a Secret".into()),
+        _ => Ok(()),
+    }
+}
+
+/// Reads the value of [`AUTHORITIES`]: `configmap/NAME` or `secret/NAME` in the pod's namespace, with commas between them.
+///
+/// # Errors
+///
+/// The broken rule, as a validation message.
+pub fn authorities(namespace: &str, text: &str) -> Result<Vec<ObjectKey>, String> {
+    list(text, AUTHORITIES_MAX, "configmap/NAME or secret/NAME", |entry| {
+        let (resource, name) = match entry.split_once('/')? {
+            ("configmap", name) => (CONFIG_MAPS, name),
+            ("secret", name) => (SECRETS, name),
+            _ => return None,
+        };
+        name::dns_subdomain(name).is_empty().then(|| ObjectKey::new(resource, namespace, name))
+    })
+}
+
+fn list<T>(text: &str, max: usize, form: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
+    let entries = || text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    if entries().count() > max {
+        return Err(format!("may have at most {max} entries"));
+    }
+    entries().map(|entry| parse(entry).ok_or_else(|| format!("entry {entry:?} must have the form {form}"))).collect()
+}
+
+/// How a guest calls a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// A `wasi:http` request without TLS.
+    Http,
+    /// A `wasi:http` request with TLS.
+    Https,
+    /// A TCP or UDP socket.
+    Socket,
+}
+
+/// The hosts that a pod's guests may call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AllowedHosts(Vec<Entry>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Entry {
+    /// `None` allows every transport.
+    transport: Option<Transport>,
+    host: Host,
+    /// `None` allows every port.
+    port: Option<u16>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Host {
+    Any,
+    Address(IpAddr),
+    Name(String),
+    /// The names below a domain. The text begins with a dot.
+    Below(String),
+}
+
+impl AllowedHosts {
+    /// Reads entries of the form `[http://|https://]HOST[:PORT]` with commas between them. The empty text allows no host.
+    ///
+    /// `HOST` is a name, `*.DOMAIN`, an address, or `*`. A scheme implies its default port, and the port `*` means all.
+    ///
+    /// # Errors
+    ///
+    /// The broken rule, as a validation message.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let form = "[http://|https://]HOST[:PORT], where HOST is a name, *.DOMAIN, an address or *";
+        list(text, HOSTS_MAX, form, Entry::parse).map(Self)
+    }
+
+    /// Whether a guest may call a name or an address, as the guest wrote it.
+    pub fn allow(&self, transport: Transport, host: &str, port: u16) -> bool {
+        self.naming(host)
+            .any(|entry| entry.transport.is_none_or(|own| own == transport) && entry.port.is_none_or(|own| own == port))
+    }
+
+    /// Whether a guest may look a name up for a socket. A lookup could otherwise carry data to any name server.
+    pub fn allow_lookup(&self, name: &str) -> bool {
+        self.naming(name).any(|entry| entry.transport.is_none())
+    }
+
+    fn naming(&self, host: &str) -> impl Iterator<Item = &Entry> {
+        let (address, name) = (address(host), host.to_ascii_lowercase());
+        self.0.iter().filter(move |entry| match &entry.host {
+            Host::Any => true,
+            Host::Address(own) => address == Some(*own),
+            Host::Name(own) => name == *own,
+            Host::Below(domain) => address.is_none() && name.ends_with(domain),
+        })
+    }
+}
+
+impl Entry {
+    fn parse(text: &str) -> Option<Self> {
+        let text = text.to_ascii_lowercase();
+        let (transport, default_port, rest) = match text.split_once("://") {
+            None => (None, None, text.as_str()),
+            Some(("http", rest)) => (Some(Transport::Http), Some(80), rest),
+            Some(("https", rest)) => (Some(Transport::Https), Some(443), rest),
+            Some(_) => return None,
+        };
+        let (host, port) = match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
+            None => (rest, default_port),
+            // Without brackets the end of an IPv6 address looks like a port.
+            Some((host, _)) if host.contains(':') && !host.ends_with(']') => return None,
+            Some((host, "*")) => (host, None),
+            Some((host, port)) => (host, Some(port.parse().ok().filter(|port| *port != 0)?)),
+        };
+        let is_name = |name: &str| name::dns_subdomain_with_underscores(name).is_empty();
+        let host = match (address(host), host.strip_prefix("*.")) {
+            _ if host == "*" => Host::Any,
+            (Some(address), _) => Host::Address(address),
+            (None, Some(domain)) => is_name(domain).then(|| Host::Below(format!(".{domain}")))?,
+            (None, None) => is_name(host).then(|| Host::Name(host.to_owned()))?,
+        };
+        Some(Self { transport, host, port })
+    }
+}
+
+fn address(host: &str) -> Option<IpAddr> {
+    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    bare.parse().ok().map(|address: IpAddr| address.to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Transport::{Http, Https, Socket};
+    use super::*;
+
+    #[test]
+    fn an_entry_allows_its_host_with_its_scheme_and_port_and_nothing_else() {
+        for (entry, transport, host, port, is_allowed) in [
+            ("", Https, "example.com", 443, false),
+            ("example.com", Socket, "EXAMPLE.com", 5432, true),
+            ("example.com", Https, "www.example.com", 443, false),
+            ("example.com:80", Http, "example.com", 81, false),
+            ("https://example.com", Https, "example.com", 443, true),
+            ("https://example.com", Https, "example.com", 8443, false),
+            ("https://example.com", Http, "example.com", 443, false),
+            ("https://example.com", Socket, "example.com", 443, false),
+            ("https://example.com:*", Https, "example.com", 8443, true),
+            ("db, *.example.com", Http, "a.b.example.com", 80, true),
+            ("*.example.com", Http, "example.com", 80, false),
+            ("*.example.com", Http, "badexample.com", 80, false),
+            ("*.0.1", Http, "10.0.0.1", 80, false),
+            ("https://*", Https, "10.0.0.1", 443, true),
+            ("10.0.0.1:53", Socket, "::ffff:10.0.0.1", 53, true),
+            ("[2001:db8::1]", Http, "[2001:db8:0::1]", 80, true),
+            ("[2001:db8::1]:80", Http, "2001:db8::1", 81, false),
+        ] {
+            let allowed = AllowedHosts::parse(entry).unwrap().allow(transport, host, port);
+            assert_eq!(allowed, is_allowed, "{entry:?} for {transport:?} {host}:{port}");
+        }
+    }
+
+    #[test]
+    fn a_malformed_entry_is_named() {
+        for entry in ["ftp://a", "https://a/path", "a:0", "a:65536", "a*.b", "*.", "2001:db8::1", "a b", "10.0.0.0/8"] {
+            let why = check(ALLOWED_HOSTS, &format!("fine, {entry}")).unwrap_err();
+            assert!(why.starts_with(&format!("entry {entry:?} must")), "{why}");
+        }
+        assert_eq!(check(ALLOWED_HOSTS, &"a,".repeat(HOSTS_MAX + 1)).unwrap_err(), "may have at most 256 entries");
+        assert!(check(AUTHORITIES, "configmap/a, secret/b").is_ok() && check(AUTHORITIES, "a").is_err());
+        assert!(check(CLIENT_CERTIFICATE, "a").is_ok() && check(CLIENT_CERTIFICATE, "secret/a").is_err());
+    }
+}

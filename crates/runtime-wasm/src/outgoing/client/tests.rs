@@ -1,0 +1,152 @@
+//! The client against servers in memory, on a paused clock.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use coracle_runtime::{Connecting, ConnectingHttp, ContainerId, LogStream, Resolving, RuntimeEvent};
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{Empty, StreamBody};
+use hyper_util::rt::TokioExecutor;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Servers that answer with the number of the connection and the version. The host's name and the path choose their behaviour.
+#[derive(Debug, Default)]
+struct Servers {
+    opened: AtomicUsize,
+    /// Each open connection holds a clone.
+    open: Arc<()>,
+}
+
+impl RuntimeHost for Servers {
+    fn event(&self, _: RuntimeEvent) {}
+
+    fn log(&self, _: &ContainerId, _: LogStream, _: &[u8]) {}
+
+    fn connect(&self, _: &Uid, _: Destination) -> Connecting {
+        unreachable!("the client asks for HTTP connections")
+    }
+
+    fn resolve(&self, _: &Uid, _: &str) -> Resolving {
+        unreachable!("the host resolves the names of requests")
+    }
+
+    fn connect_http(&self, _: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
+        let (number, open) = (self.opened.fetch_add(1, Ordering::Relaxed) + 1, Arc::clone(&self.open));
+        let answer = hyper::service::service_fn(move |request: Request<Incoming>| async move {
+            let path = request.uri().path();
+            sleep(if path == "/late" { 5 * SECOND } else { Duration::ZERO }).await;
+            let host = request.headers().get(header::HOST);
+            let text = Bytes::from(format!("{number} {:?} {host:?}", request.version()));
+            let gap = if path == "/gap" { 5 * SECOND } else { Duration::ZERO };
+            let body = stream::iter([text]).chain(stream::once(sleep(gap)).map(|()| Bytes::from_static(b".")));
+            Ok::<_, Infallible>(Response::new(StreamBody::new(body.map(|text| Ok::<_, Infallible>(Frame::data(text))))))
+        });
+        Box::pin(async move {
+            match to.host.as_str() {
+                "slow" => sleep(5 * SECOND).await,
+                "stranger" => return Err(HttpConnectError::Certificate("unknown authority".into())),
+                _ => {}
+            }
+            let (near, far) = tokio::io::duplex(4_096);
+            tokio::spawn(async move {
+                let (server, _open) = (hyper_util::server::conn::auto::Builder::new(TokioExecutor::new()), open);
+                server.serve_connection(TokioIo::new(far), answer).await
+            });
+            Ok(HttpConnection { stream: Box::pin(near.compat()), is_http2: is_tls, is_reusable: to.host != "service" })
+        })
+    }
+}
+
+fn client(servers: &Arc<Servers>) -> HttpClient {
+    let io = Spawner::on(&tokio::runtime::Handle::current());
+    HttpClient::new(Arc::clone(servers) as _, "pod".into(), OpenFiles::default(), io)
+}
+
+async fn get_with(client: &HttpClient, uri: &str, options: RequestOptions) -> String {
+    let body = Empty::new().map_err(Error::from).boxed_unsync();
+    let request = Request::get(uri).header(header::HOST, "as wasmtime sets it").body(body).unwrap();
+    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+    let text = match client.send(request, options, permit).await {
+        Ok(response) => match response.into_body().collect().await {
+            Ok(body) => String::from_utf8(body.to_bytes().into()).unwrap(),
+            Err(error) => format!("body: {error:?}"),
+        },
+        Err(Failure { error, explanation }) => format!("{error:?} {explanation:?}"),
+    };
+    // The paused clock advances only when the connection's tasks have returned it to the pool.
+    sleep(Duration::from_millis(1)).await;
+    text
+}
+
+async fn get(client: &HttpClient, uri: &str) -> String {
+    get_with(client, uri, RequestOptions::default()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_reuses_its_own_connections_until_they_were_idle_for_long() {
+    let servers = Arc::default();
+    let (one, other) = (client(&servers), client(&servers));
+    for _ in 0..2 {
+        assert_eq!(get(&one, "http://outside/").await, r#"1 HTTP/1.1 Some("outside")."#);
+        assert_eq!(get(&one, "https://outside/").await, "2 HTTP/2.0 None.");
+        assert_eq!(get(&other, "https://outside/").await, "3 HTTP/2.0 None.");
+    }
+    sleep(2 * IDLE_TIME + SECOND).await;
+    assert_eq!(Arc::strong_count(&servers.open) - 1, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_is_not_reusable_closes_after_its_request() {
+    let servers = Arc::default();
+    let client = client(&servers);
+    assert!(get(&client, "http://service/").await.starts_with("1 "));
+    assert_eq!(Arc::strong_count(&servers.open) - 1, 0);
+    assert!(get(&client, "http://service/").await.starts_with("2 "));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_to_many_hosts_leave_a_bounded_number_of_connections() {
+    let servers = Arc::default();
+    let client = client(&servers);
+    for number in 0..3 * KEPT_MAX {
+        let scheme = if number % 2 == 0 { "http" } else { "https" };
+        assert!(get(&client, &format!("{scheme}://host-{number}/")).await.ends_with('.'));
+        assert!(Arc::strong_count(&servers.open) - 1 <= KEPT_MAX);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_timeout_bounds_its_own_part_of_a_request() {
+    let client = client(&Arc::default());
+    let connect = RequestOptions { connect_timeout: Some(SECOND), ..RequestOptions::default() };
+    let first_byte = RequestOptions { first_byte_timeout: Some(SECOND), ..RequestOptions::default() };
+    let between_bytes = RequestOptions { between_bytes_timeout: Some(SECOND), ..RequestOptions::default() };
+    let parts = [
+        ("http://slow/", connect, "ConnectionTimeout None"),
+        ("http://outside/late", first_byte, "ConnectionReadTimeout None"),
+        ("http://outside/gap", between_bytes, "body: ConnectionReadTimeout"),
+    ];
+    for (slow, _, error) in parts {
+        for (bounded, options, _) in parts {
+            let began = Instant::now();
+            let answer = get_with(&client, slow, options).await;
+            if bounded == slow {
+                assert_eq!((answer.as_str(), began.elapsed().as_secs()), (error, 1));
+            } else {
+                assert!(answer.ends_with('.'), "{slow} with {options:?}: {answer}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_certificate_has_its_own_error_and_an_explanation() {
+    let answer = get(&client(&Arc::default()), "https://stranger/").await;
+    assert_eq!(answer, r#"TlsCertificateError Some("unknown authority")"#);
+}
