@@ -150,13 +150,21 @@ async fn transfer(id: u64, which: &Which) -> Result<()> {
     Ok(())
 }
 
+/// Whether a leader has a majority of running voters. A leader keeps its role for an election timeout after it has lost them.
+fn has_majority(members: &[Value]) -> bool {
+    let runs = |id: &&Value| members.iter().any(|member| member["id"] == **id && !member["status"].is_null());
+    let leaders = members.iter().map(|member| &member["status"]).filter(|status| status["role"] == "Leader");
+    let mut groups = leaders.filter_map(|status| status["membership"]["voters"].as_array());
+    groups.any(|voters| voters.iter().filter(runs).count() > voters.len() / 2)
+}
+
 /// Lists the claims that a stop destroys: a member in memory has only temporary volumes.
 async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
     let members = read(connection).await?;
     let Some(member) = members.iter().find(|member| member["id"] == id) else { return Ok(()) };
     let is_in_memory = |status: Value| status["machine"].is_object() && status["machine"]["dataDir"].is_null();
     // Without a majority a list would only wait.
-    if members.iter().any(|member| member["status"]["role"] == "Leader") {
+    if has_majority(&members) {
         let claims = claims::local(connection, member["name"].as_str()).await;
         if !claims.is_empty() && connection.get("/coracle/v1/status?namespace=default").await.is_ok_and(is_in_memory) {
             claims::warn("The member is in memory, so its stop destroys the files of these claims:", &claims);
@@ -252,4 +260,19 @@ async fn change(what: &str, id: u64, which: &Which, why: &str, is_done: impl Fn(
 async fn ask(connection: &Connection, what: &str, id: u64) -> Result<()> {
     let path = format!("{PATH}/{what}?id={id}");
     connection.json(Method::POST, &path, "application/json", &Value::Null).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_leader_whose_followers_have_just_stopped_has_no_majority() {
+        let leader = json!({"id": 1, "status": {"role": "Leader", "membership": {"voters": [1, 2, 3]}}});
+        let (running, stopped) = (|id| json!({"id": id, "status": {"role": "Follower"}}), |id| json!({"id": id}));
+        assert!(has_majority(&[leader.clone(), running(2), stopped(3), stopped(4)]));
+        assert!(!has_majority(&[leader, stopped(2), stopped(3), running(4)]));
+    }
 }
