@@ -30,6 +30,8 @@ pub(crate) enum Verb {
     Delete,
     /// DELETE of a collection.
     DeleteCollection,
+    /// OPTIONS, which only a proxy takes.
+    Options,
 }
 
 impl Verb {
@@ -45,6 +47,7 @@ impl Verb {
             Method::Patch => Self::Patch,
             Method::Delete if collection => Self::DeleteCollection,
             Method::Delete => Self::Delete,
+            Method::Options if path.subresource == "proxy" => Self::Options,
             Method::Options => return None,
         })
     }
@@ -60,6 +63,8 @@ impl Verb {
             Self::Patch => "patch",
             Self::Delete => "delete",
             Self::DeleteCollection => "deletecollection",
+            // Kubernetes has no verb for it, so only a rule for all verbs allows it.
+            Self::Options => "",
         }
     }
 
@@ -69,7 +74,7 @@ impl Verb {
         match self {
             Self::List | Self::Watch | Self::DeleteCollection => path.name.is_empty(),
             Self::Create => path.name.is_empty() != subresource,
-            Self::Get | Self::Update | Self::Patch | Self::Delete => !path.name.is_empty(),
+            Self::Get | Self::Update | Self::Patch | Self::Delete | Self::Options => !path.name.is_empty(),
         }
     }
 }

@@ -180,6 +180,7 @@ fn on_object(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
         Verb::Patch => verb::patch::patch(context),
         Verb::Delete => verb::delete::delete(context),
         Verb::DeleteCollection => verb::delete_collection::delete_collection(context),
+        Verb::Options => Err(Status::method_not_allowed()),
     }
 }
 

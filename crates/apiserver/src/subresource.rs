@@ -23,7 +23,7 @@ pub(crate) fn exists(resource: &Resource, name: &str) -> bool {
 /// Whether a subresource has a verb.
 pub(crate) fn has_verb(resource: &Resource, name: &str, verb: Verb) -> bool {
     match resource.subresource(name) {
-        Some(found) => found.verbs.iter().any(|one| one == verb.as_str()),
+        Some(found) => verb == Verb::Options || found.verbs.iter().any(|one| one == verb.as_str()),
         None => true,
     }
 }

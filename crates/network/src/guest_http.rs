@@ -38,14 +38,11 @@ pub fn connect<'a>(
         let config = tls.map(|provider| config(provider, &plane.view(), from)).transpose();
         let config = config.map_err(HttpConnectError::Configuration)?;
         let stream = dialer::dial_from_pod(plane, from, to).await?;
-        match config {
-            Some(config) => handshake(config, &to.host, stream).await,
-            // A new connection inside the cluster costs little. With it, each request follows the current endpoints and policies.
-            None => {
-                let is_reusable = dialer::leaves_cluster(plane, from, &to.host);
-                Ok(HttpConnection { stream, is_http2: false, is_reusable })
-            }
+        if let Some(config) = config {
+            return handshake(config, &to.host, stream).await;
         }
+        // A new connection inside the cluster costs little. With it, each request follows the current endpoints and policies.
+        Ok(HttpConnection { stream, is_http2: false, is_reusable: dialer::leaves_cluster(plane, from, &to.host) })
     })
 }
 

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::greedy::Greed;
 use super::shared::{JSON, Phase, Server, Shared};
 use crate::harness::Guest;
+use crate::harness::http::Answer;
 use crate::sessions::PROGRAM;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -26,8 +27,10 @@ const CRASHING: [&str; 3] = ["ends", "traps", "grows"];
 /// The longest that a client follows one log, and that a command may take.
 const FOLLOWED_MAX: Duration = Duration::from_secs(30);
 const COMMAND_MAX: Duration = Duration::from_secs(30);
-/// How long it may take until every copy is ready when nothing fails any more. A node's pressure lasts five minutes after its cause.
-const HEALING: Duration = Duration::from_mins(8);
+/// How long it may take until every copy is ready when nothing fails any more.
+const HEALING: Duration = Duration::from_mins(3);
+/// How long a node may keep pods away before that: its pressure lasts five minutes after the cause.
+const PRESSURE_MAX: Duration = Duration::from_mins(6);
 
 /// The images of these pods, with the text of each module.
 pub(super) fn images() -> Vec<(String, String)> {
@@ -163,7 +166,8 @@ pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
 
 /// Waits until every copy of the long-running Deployment is ready.
 pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
-    let deadline = Instant::now() + HEALING;
+    let began = Instant::now();
+    let mut deadline = began + HEALING;
     let path = format!("{DEPLOYMENTS}/{STEADY}");
     loop {
         let answer = shared.servers[0].get(&path).await;
@@ -176,6 +180,10 @@ pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
         });
         if is_whole || shared.phase() == Phase::End {
             return Ok(());
+        }
+        let is_tainted = |nodes: Answer| nodes.text.contains("-pressure\"");
+        if began.elapsed() < PRESSURE_MAX && shared.servers[0].get("/api/v1/nodes").await.is_ok_and(is_tainted) {
+            deadline = Instant::now() + HEALING;
         }
         if Instant::now() > deadline {
             return Err(format!(

@@ -125,3 +125,34 @@ fn what_is_not_here_says_so() {
         assert_eq!((code, message.as_str()), (404, "the server could not find the requested resource"), "{path}");
     }
 }
+
+#[test]
+fn a_malformed_list_of_allowed_hosts_is_refused_in_a_pod_in_its_change_and_in_a_template() {
+    let mut server = Server::new();
+    running_pod(&mut server);
+    let metadata = json!({"name": "q", "annotations": {"coracle.dev/allowed-hosts": "ftp://example.com"}});
+    let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let template = json!({"metadata": {"name": "t"}, "template": pod});
+    for (path, object) in [(PODS_PATH, pod), ("/api/v1/namespaces/default/podtemplates", template)] {
+        let (code, message) = server.fails(Method::Post, path, object);
+        assert!(code == 422 && message.contains("annotations[coracle.dev/allowed-hosts]"), "{code} {message}");
+    }
+    let change = json!({"metadata": {"annotations": metadata["annotations"]}});
+    assert_eq!(server.merge(&format!("{PODS_PATH}/p"), change).status, 422);
+}
+
+#[test]
+fn options_passes_through_a_proxy_for_a_user_with_all_verbs_and_nowhere_else() {
+    let mut server = Server::new();
+    running_pod(&mut server);
+    server.merge(&format!("{PODS_PATH}/p/status"), json!({"status": {"podIP": "10.42.0.2"}}));
+    let services = "/api/v1/namespaces/default/services";
+    server.ok(Method::Post, services, json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}}));
+    let proxy = format!("{PODS_PATH}/p/proxy/a");
+    for path in [&proxy, &format!("{services}/s/proxy/a")] {
+        assert!(matches!(server.run(request(Method::Options, path)), Reply::Tunnel(_)), "{path}");
+    }
+    assert_eq!(server.response(request(Method::Options, &format!("{PODS_PATH}/p"))).status, 405);
+    let reader = server.user("reader", &["get", "create"], "pods/proxy", None);
+    assert_eq!(server.send_as(&reader, Method::Options, &proxy, json!({})).status, 403);
+}

@@ -9,6 +9,8 @@ mod key_values;
 #[cfg(all(feature = "client", feature = "wasm"))]
 mod library;
 mod members;
+#[cfg(feature = "wasm")]
+mod outgoing;
 mod support;
 #[cfg(all(feature = "wasm", target_os = "linux"))]
 mod threads;

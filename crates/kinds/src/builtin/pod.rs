@@ -120,6 +120,10 @@ impl Strategy for PodStrategy {
         let mut causes = Causes::new();
         let path = FieldPath::new("spec");
         let owner = Owner::Pod(text(&object["metadata"], "name"));
+        let annotations = &object["metadata"]["annotations"];
+        if old.is_none_or(|old| old["metadata"]["annotations"] != *annotations) {
+            pod_spec::check_own_annotations(annotations, &FieldPath::new("metadata").child("annotations"), &mut causes);
+        }
         match (old, subresource) {
             (Some(old), "status") => update::check_status(object, old, &mut causes),
             (Some(_), "binding") => {}

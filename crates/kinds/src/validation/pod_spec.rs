@@ -25,10 +25,20 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
     let meta = &template["metadata"];
     check_labels(&meta["labels"], &path.child("labels"), causes);
     check_annotations(&meta["annotations"], &path.child("annotations"), causes);
+    check_own_annotations(&meta["annotations"], &path.child("annotations"), causes);
     let (spec, path) = (&template["spec"], path.child("spec"));
     check(spec, Owner::Template, &path, causes);
     if !items(spec, "ephemeralContainers").is_empty() {
         causes.forbidden(&path.child("ephemeralContainers"), "ephemeral containers not allowed in pod template");
+    }
+}
+
+/// Checks the values of Coracle's own annotations of a pod.
+pub(crate) fn check_own_annotations(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
+    for (key, value) in annotations.as_object().into_iter().flatten() {
+        if let Err(why) = coracle_api::outgoing::check(key, value.as_str().unwrap_or_default()) {
+            causes.invalid(&path.key(key), value.clone(), why);
+        }
     }
 }
 

@@ -140,7 +140,7 @@ impl HttpClient {
 }
 
 fn failure(error: &legacy::Error) -> Failure {
-    let mut causes = std::iter::successors(error.source(), |cause| cause.source());
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
     let explained = |error, why: &String| Failure { error, explanation: Some(why.clone()) };
     match causes.clone().find_map(|cause| cause.downcast_ref()) {
         Some(HttpConnectError::Open(error)) => open_error(error).into(),

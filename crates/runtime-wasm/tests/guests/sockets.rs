@@ -10,7 +10,7 @@ use coracle_runtime::{
 };
 use coracle_test_targets::needs_wasm_targets;
 
-use crate::support::{OTHER_POD, POD, World, block_on, exchange_over, spec};
+use crate::support::{OTHER_ADDRESS, OTHER_POD, POD, World, block_on, exchange_over, spec};
 
 /// `tests/programs/sockets.rs`, built once in each process that runs tests.
 pub(crate) fn program() -> &'static [u8] {
@@ -252,4 +252,40 @@ fn a_socket_at_the_ipv6_wildcard_answers_the_datagrams_of_an_ipv4_client() {
     serving(&world, OTHER_POD, "main", &["udp-serve", "[::]:7000"]);
     let said = run(&world, POD, "client", &["udp-ask", "other.test:7000", "hi"]);
     assert_eq!(said, "heard \"hi\", 2 bytes, from ::ffff:10.42.0.5:6000\n");
+}
+
+#[needs_wasm_targets]
+#[test]
+fn allowed_hosts_bound_the_lookups_connections_and_datagrams_of_sockets() {
+    let world = world();
+    serving(&world, OTHER_POD, "tcp", &["serve", "0.0.0.0:7000"]);
+    serving(&world, OTHER_POD, "udp", &["udp-serve", "0.0.0.0:7001"]);
+    let restricted = |container: &str, allowed: &str, args: &[&str]| {
+        let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
+        let args = args.iter().map(|arg| (*arg).to_owned()).collect();
+        let mut spec = ContainerSpec { id: id.clone(), args, ..spec("sockets") };
+        spec.pod.annotations.insert("coracle.dev/allowed-hosts".into(), allowed.into());
+        world.create(spec).unwrap();
+        world.start(&id).unwrap();
+        id
+    };
+    let by_address = format!("{OTHER_ADDRESS}:7000");
+    let socket = format!("does not allow a socket to {by_address}");
+    for (index, (allowed, to, expected)) in [
+        ("other.test:7000", "other.test:7000", "heard"),
+        (&by_address, &by_address, "heard"),
+        ("other.test:7001", "other.test:7000", &socket),
+        ("other.test", &by_address, &socket),
+        ("https://other.test:7000", "other.test:7000", "does not allow the lookup of \"other.test\""),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let id = restricted(&format!("c{index}"), allowed, &["ask", to, "hello"]);
+        let code = world.exit(&id).code;
+        let log = world.log(&id, "stdout") + &world.log(&id, "stderr");
+        assert!(log.contains(expected) && (code == 0) == (expected == "heard"), "{allowed} to {to}: {code} {log}");
+    }
+    let sender = restricted("sender", "other.test:7000", &["udp-ask", "other.test:7001", "hello"]);
+    world.wait_for_log(&sender, "stderr", &format!("does not allow a socket to {OTHER_ADDRESS}:7001"));
 }

@@ -200,7 +200,7 @@ pub(crate) struct World {
 /// A second pod, which is there when a test asks for it.
 pub(crate) const OTHER_POD: &str = "7d1f5f2e-0000-4000-8000-000000000002";
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 5));
-const OTHER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 6));
+pub(crate) const OTHER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 6));
 
 fn pod_at(address: IpAddr) -> Option<Uid> {
     [(ADDRESS, POD), (OTHER_ADDRESS, OTHER_POD)].into_iter().find(|(at, _)| *at == address).map(|(_, pod)| pod.into())

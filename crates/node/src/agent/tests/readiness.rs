@@ -23,12 +23,12 @@ fn a_container_without_a_probe_is_ready_after_a_second_or_when_its_runtime_sees_
         h.apply(pod);
     }
     h.advance(Duration::from_millis(299));
-    assert_eq!((h.condition("blind", "Ready"), h.condition("seen", "Ready")), ("False".into(), "False".into()));
-    assert_eq!(h.status("blind")["phase"], "Running");
+    assert_eq!((h.running(), h.readiness().len()), (2, 0));
     h.advance(Duration::from_millis(700));
-    assert_eq!((h.condition("blind", "Ready"), h.condition("seen", "Ready")), ("False".into(), "True".into()));
+    assert_eq!(h.readiness(), ["+0s seen True"]);
+    assert_ne!(h.status("blind")["phase"], "Running", "a kubelet reports Running and Ready in one status");
     h.advance(Duration::from_millis(1));
-    assert_eq!(h.condition("blind", "Ready"), "True");
+    assert_eq!((h.last_phase("blind"), h.condition("blind", "Ready").as_str()), ("Running", "True"));
     assert_eq!(h.readiness(), ["+0s seen True", "+1s blind True"]);
 }
 

@@ -129,3 +129,16 @@ fn a_container_that_was_taken_over_is_not_probed_before_its_sandbox_is_there() {
     h.advance(secs(10));
     assert_eq!(h.running(), 1);
 }
+
+#[test]
+fn a_container_of_processes_is_refused_in_a_pod_that_restricts_its_hosts() {
+    let mut h = Harness::with_containers();
+    h.script("proxy", Script::of_processes());
+    let mut web = pod_of("web", &["app", "proxy"]);
+    web["metadata"]["annotations"] = json!({"coracle.dev/allowed-hosts": "example.com"});
+    h.apply(web);
+    h.advance(secs(2));
+    let waiting = &h.status("web")["containerStatuses"][1]["state"]["waiting"];
+    assert_eq!((waiting["reason"].as_str(), h.running()), (Some("CreateContainerConfigError"), 1));
+    assert!(waiting["message"].as_str().unwrap().contains("restricts only WebAssembly"), "{waiting}");
+}

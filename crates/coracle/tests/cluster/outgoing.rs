@@ -1,0 +1,51 @@
+//! A guest as an operator: it calls the cluster's API over HTTPS.
+
+use std::time::Duration;
+
+use coracle::Cluster;
+use coracle::api::{Method, Request, UserInfo};
+use coracle_test_targets::needs_wasm_targets;
+use serde_json::{Value, json};
+
+use crate::support::component::component;
+use crate::support::waiting::at_last;
+
+const PATIENCE: Duration = Duration::from_mins(2);
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const READER: &str = "
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: reader},
+ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view}, subjects: [{kind: ServiceAccount, name: default}]}";
+
+/// Runs a guest that gets the URLs, and returns its log.
+async fn call(cluster: &Cluster, name: &str, annotations: Value, urls: &[&str]) -> String {
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "annotations": annotations},
+        "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "example.com/caller:1", "args": urls}]},
+    });
+    at_last("the pod is taken", PATIENCE, async || cluster.apply(&pod.to_string()).await.ok()).await;
+    cluster.wait_for(&format!("pod/{name}"), "phase=Succeeded", PATIENCE).await.unwrap();
+    let log = cluster.request(Request::new(Method::Get, format!("{PODS}/{name}/log"), UserInfo::default())).await;
+    String::from_utf8_lossy(&log.bytes()).into_owned()
+}
+
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_lists_pods_with_its_token_and_its_log_explains_each_refusal() {
+    let builder = Cluster::builder().listen(([127, 0, 0, 1], 0).into());
+    let cluster = builder.image("example.com/caller:1", component("caller")).start().await.unwrap();
+    cluster.apply(READER).await.unwrap();
+    let list = format!("https://kubernetes.default.svc{PODS}");
+    let log = call(&cluster, "operator", json!({}), &[&list, "https://kubernetes.default.svc/api/v1/nodes"]).await;
+    let [pods, nodes] = log.lines().collect::<Vec<_>>()[..] else { panic!("{log}") };
+    assert!(pods.starts_with("200 ") && pods.contains(r#""name":"operator""#), "{pods}");
+    assert!(nodes.starts_with("403 ") && nodes.contains("system:serviceaccount:default:default"), "{nodes}");
+
+    let allowed = json!({"coracle.dev/allowed-hosts": "https://kubernetes.default.svc"});
+    let log = call(&cluster, "restricted", allowed, &[&list, "https://kubernetes.default/"]).await;
+    let refusal = "coracle.dev/allowed-hosts does not allow a request to https://kubernetes.default:443";
+    assert!(log.starts_with("200 ") && log.contains(refusal) && log.contains("HttpRequestDenied"), "{log}");
+
+    let log = call(&cluster, "mistaken", json!({"coracle.dev/tls-client-certificate": "absent"}), &[&list]).await;
+    assert!(log.contains(r#"secrets "absent": not found"#) && log.contains("ConfigurationError"), "{log}");
+    cluster.shutdown().await;
+}
