@@ -177,8 +177,10 @@ impl NodeAgent {
                 self.node.runtime_health(runtime, result, &mut context);
             }
             Input::Runtime(event) => {
-                if let RuntimeEvent::StorageMeasured { pod, used } = &event {
-                    self.eviction.storage_measured(pod, used);
+                match &event {
+                    RuntimeEvent::StorageMeasured { pod, used } => self.eviction.storage_measured(pod, used),
+                    RuntimeEvent::ClaimsMeasured { pod, bytes } => self.eviction.claims_measured(pod, *bytes),
+                    _ => {}
                 }
                 let waiting = context.shared.unsaved.len();
                 self.pods.runtime(event, &mut context);

@@ -253,6 +253,9 @@ impl FakeRuntime {
             RuntimeCommand::Probe { id, container, .. } => {
                 at_once(RuntimeEvent::Probed { id: *id, result: self.probe(container, now) })
             }
+            RuntimeCommand::MeasureClaims { pod, .. } => {
+                at_once(RuntimeEvent::ClaimsMeasured { pod: pod.clone(), bytes: 0 })
+            }
             RuntimeCommand::MeasureStorage(pod) => {
                 let used = self.stored.clone();
                 at_once(RuntimeEvent::StorageMeasured { pod: pod.clone(), used })

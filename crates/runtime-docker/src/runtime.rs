@@ -402,6 +402,8 @@ impl Runtime for DockerRuntime {
                 let result = Err(format!("image {id:?} is in Docker's store, which is not the node's own"));
                 shared.tell(RuntimeEvent::ImageRemoved { id, result });
             }
+            // The WebAssembly runtime measures the claims of all pods, and a node with Docker always has it.
+            RuntimeCommand::MeasureClaims { pod, .. } => shared.tell(RuntimeEvent::ClaimsMeasured { pod, bytes: 0 }),
             RuntimeCommand::MeasureStorage(pod) => self.spawn(async move {
                 let dir = shared.pod_dir(&pod);
                 let measured = tokio::task::spawn_blocking(move || dir.map(|dir| dir.used()).unwrap_or_default()).await;

@@ -26,6 +26,7 @@ pub(crate) fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
         | RuntimeCommand::PullImage { .. }
         | RuntimeCommand::ListImages
         | RuntimeCommand::MeasureStorage(_)
+        | RuntimeCommand::MeasureClaims { .. }
         | RuntimeCommand::RemoveImage(_)
         | RuntimeCommand::Probe { .. }
         | RuntimeCommand::Stats => return None,

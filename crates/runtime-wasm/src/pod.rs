@@ -75,6 +75,7 @@ impl PodWorker {
             | RuntimeCommand::PullImage { .. }
             | RuntimeCommand::ListImages
             | RuntimeCommand::MeasureStorage(_)
+            | RuntimeCommand::MeasureClaims { .. }
             | RuntimeCommand::RemoveImage(_)
             | RuntimeCommand::Probe { .. }
             | RuntimeCommand::Stats => {}

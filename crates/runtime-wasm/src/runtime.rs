@@ -298,6 +298,13 @@ impl Runtime for WasmRuntime {
                     shared.host.event(RuntimeEvent::StorageMeasured { pod, used });
                 });
             }
+            RuntimeCommand::MeasureClaims { pod, folders } => {
+                let host = Arc::clone(&self.shared.host);
+                self.shared.io.spawn_blocking(move || {
+                    let bytes = folders.iter().map(|folder| crate::volume::size_below(folder)).sum();
+                    host.event(RuntimeEvent::ClaimsMeasured { pod, bytes });
+                });
+            }
             RuntimeCommand::Stats => {
                 self.tell(RuntimeEvent::Stats(self.shared.usage()));
                 self.shared.check_roots();

@@ -325,7 +325,7 @@ fn sizes_in(dir: &Path) -> Vec<(String, u64)> {
 }
 
 /// The disk usage of a file or a whole folder. It follows no links and skips files that vanish meanwhile.
-fn size_below(path: &Path) -> u64 {
+pub(crate) fn size_below(path: &Path) -> u64 {
     let (mut total, mut waiting) = (0, vec![path.to_owned()]);
     while let Some(path) = waiting.pop() {
         let Ok(found) = fs::symlink_metadata(&path) else { continue };

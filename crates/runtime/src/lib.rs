@@ -174,6 +174,13 @@ pub enum RuntimeCommand {
     Stats,
     /// Measure a pod's disk usage: [`RuntimeEvent::StorageMeasured`].
     MeasureStorage(Uid),
+    /// Measure the folders of a pod's claims: [`RuntimeEvent::ClaimsMeasured`]. Only the runtime with the node's own files gets this.
+    MeasureClaims {
+        /// The pod.
+        pod: Uid,
+        /// Absolute paths of the node.
+        folders: Vec<std::path::PathBuf>,
+    },
 }
 
 /// Why a container could not be created or started.
@@ -392,6 +399,13 @@ pub enum RuntimeEvent {
         runtime: RuntimeKind,
         /// `docker://20.10.24`, or why it cannot be used.
         result: Result<String, String>,
+    },
+    /// The disk usage of a pod's claims, without unreadable files.
+    ClaimsMeasured {
+        /// The pod.
+        pod: Uid,
+        /// The bytes of all folders together.
+        bytes: u64,
     },
     /// A pod's disk usage, without unreadable files. A runtime also sends it unasked for a guest beyond [`GUEST_ROOT_BYTES_MAX`].
     StorageMeasured {

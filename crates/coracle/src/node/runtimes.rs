@@ -213,7 +213,9 @@ impl Runtime for Runtimes {
                 return self.pull(*pull, image.clone(), *policy, command.clone());
             }
             // Image collection covers only the node's own store, because Docker's has other users.
-            RuntimeCommand::ListImages | RuntimeCommand::RemoveImage(_) => &*self.wasm,
+            RuntimeCommand::ListImages | RuntimeCommand::RemoveImage(_) | RuntimeCommand::MeasureClaims { .. } => {
+                &*self.wasm
+            }
             RuntimeCommand::PullImage { runtime: Some(runtime), .. } => self.runtime(*runtime),
             // A Wasm container ends with the process that ran it: only the Engine has some from before.
             RuntimeCommand::ListExisting => &*self.docker,

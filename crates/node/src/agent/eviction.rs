@@ -9,7 +9,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_api::typed::Volume;
 use coracle_api::{Uid, pod};
 use coracle_base::Instant;
 use coracle_runtime::{RuntimeCommand, StorageUse, Usage};
@@ -18,6 +17,7 @@ use super::pods::Pods;
 use crate::context::Context;
 use crate::image_gc::ImageCollector;
 use crate::pod_spec::PodView;
+use crate::volume::claim;
 use crate::{Signal, Supplies, node_status, reasons};
 
 /// How long a shortage must last to count. A guest that the runtime kills for its memory causes a shorter one.
@@ -39,11 +39,20 @@ struct Shortage {
     available: u64,
 }
 
+/// The subject of a measurement of a pod's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Files {
+    /// The files that go with the pod.
+    Ephemeral,
+    /// The files of its claims, which stay.
+    Claims,
+}
+
 /// The state of the relief of one signal.
 #[derive(Debug)]
 enum Round {
     /// The node has asked for the pods' usage.
-    Measuring { since: Instant, awaited: BTreeSet<Uid>, disk_bytes: BTreeMap<Uid, u64> },
+    Measuring { since: Instant, awaited: BTreeSet<(Uid, Files)>, disk_bytes: BTreeMap<Uid, u64> },
     /// The node waits for the cleanup of an evicted pod.
     Evicting { since: Instant, pod: Uid },
     /// No pod could help.
@@ -57,6 +66,10 @@ pub(super) struct Eviction {
     rounds: BTreeMap<Signal, Round>,
     /// When each condition of the Node last had a lasting shortage.
     last_short: BTreeMap<&'static str, Instant>,
+    /// The least size of each pod's claims during the current shortage. An eviction frees none of it, so only growth counts.
+    claim_bytes: BTreeMap<Uid, u64>,
+    /// Whether the round has measured a claim for the first time. The next round then follows without a pause, to see it grow.
+    has_new_claims: bool,
 }
 
 impl Eviction {
@@ -79,6 +92,9 @@ impl Eviction {
         });
         let shortages: Vec<Shortage> = shortages.filter(|found| found.available < found.threshold).collect();
         self.rounds.retain(|signal, _| shortages.iter().any(|shortage| shortage.signal == *signal));
+        if !self.rounds.contains_key(&Signal::NodeDisk) {
+            self.claim_bytes.clear();
+        }
         let mut is_evicting = false;
         for shortage in shortages {
             let signal = shortage.signal;
@@ -93,7 +109,11 @@ impl Eviction {
                         if !is_evicting
                             && (now >= since + WAIT_MAX || (awaited.is_empty() && !images.is_reclaiming())) =>
                     {
-                        evict(shortage, pods, &used(signal, disk_bytes, usage), context)
+                        let is_hurried = signal == Signal::NodeDisk && std::mem::take(&mut self.has_new_claims);
+                        match evict(shortage, pods, &used(signal, disk_bytes, usage), context) {
+                            Round::Pausing { .. } if is_hurried => begin(signal, pods, images, context),
+                            round => round,
+                        }
                     }
                     Round::Evicting { since, pod } if now >= since + WAIT_MAX || pods.is_cleaned_up(&pod) => {
                         begin(signal, pods, images, context)
@@ -111,11 +131,25 @@ impl Eviction {
 
     /// Takes the disk usage of a pod.
     pub(super) fn storage_measured(&mut self, pod: &Uid, used: &StorageUse) {
+        self.count(pod, Files::Ephemeral, used.total());
+    }
+
+    /// Takes the size of a pod's claims.
+    pub(super) fn claims_measured(&mut self, pod: &Uid, bytes: u64) {
+        self.has_new_claims |= !self.claim_bytes.contains_key(pod);
+        let least = self.claim_bytes.entry(pod.clone()).or_insert(bytes);
+        *least = bytes.min(*least);
+        let growth = bytes - *least;
+        self.count(pod, Files::Claims, growth);
+    }
+
+    fn count(&mut self, pod: &Uid, files: Files, bytes: u64) {
         for round in self.rounds.values_mut() {
             if let Round::Measuring { awaited, disk_bytes, .. } = round
-                && awaited.remove(pod)
+                && awaited.remove(&(pod.clone(), files))
             {
-                disk_bytes.insert(pod.clone(), used.total());
+                let sum = disk_bytes.entry(pod.clone()).or_default();
+                *sum = sum.saturating_add(bytes);
             }
         }
     }
@@ -132,7 +166,12 @@ fn begin(signal: Signal, pods: &Pods, images: &mut ImageCollector, context: &mut
             }
             for pod in pods.evictable() {
                 context.command(RuntimeCommand::MeasureStorage(pod.uid.clone()));
-                awaited.insert(pod.uid.clone());
+                awaited.insert((pod.uid.clone(), Files::Ephemeral));
+                let folders = claim::local_folders(pod, &context.shared.objects);
+                if signal == Signal::NodeDisk && !folders.is_empty() {
+                    context.command(RuntimeCommand::MeasureClaims { pod: pod.uid.clone(), folders });
+                    awaited.insert((pod.uid.clone(), Files::Claims));
+                }
             }
         }
     }
@@ -181,16 +220,13 @@ fn evict(shortage: Shortage, pods: &mut Pods, used: &BTreeMap<Uid, u64>, context
     Round::Evicting { since, pod }
 }
 
-/// Whether the end of a pod may free the resource, or stop its consumption. The node does not measure claims and host paths.
+/// Whether the end of a pod may free the resource, or stop its consumption. The node does not measure host paths.
 fn may_help(signal: Signal, pod: &PodView, used: u64) -> bool {
     match signal {
         Signal::Memory | Signal::Pids => used > 0,
         Signal::Inodes => true,
         Signal::NodeDisk | Signal::ImageDisk => {
-            let is_unmeasured = |one: Volume<'_>| {
-                one.persistent_volume_claim().exists() || one.ephemeral().exists() || one.host_path().exists()
-            };
-            used >= DISK_BYTES_MIN || pod.spec().volumes().any(is_unmeasured)
+            used >= DISK_BYTES_MIN || pod.spec().volumes().any(|volume| volume.host_path().exists())
         }
     }
 }

@@ -356,6 +356,7 @@ impl Pods {
             }
             RuntimeEvent::ContainerRemoved { .. }
             | RuntimeEvent::Stats(_)
+            | RuntimeEvent::ClaimsMeasured { .. }
             | RuntimeEvent::Images { .. }
             | RuntimeEvent::ImageRemoved { .. }
             | RuntimeEvent::Health { .. } => {}

@@ -1,5 +1,7 @@
 //! From a pod's volume over its claim to a path of the node. Runtimes see no difference from a `hostPath`.
 
+use std::path::PathBuf;
+
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Volume};
 use coracle_api::{ObjectKey, storage};
@@ -25,6 +27,14 @@ pub(crate) fn keys(pod: &PodView) -> impl Iterator<Item = ObjectKey> {
 /// The names of the pod's volumes that force their mounts to be read-only.
 pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
     pod.spec().volumes().filter(|volume| volume.persistent_volume_claim().read_only()).map(Volume::name)
+}
+
+/// The folders of the pod's writable claims of the class `local`.
+pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
+    let writable = pod.spec().volumes().filter(|item| !item.persistent_volume_claim().read_only());
+    let bound = writable.filter_map(|item| bound_volume(pod, item, objects).ok());
+    let local = bound.filter(|volume| storage::local_node(volume).is_some());
+    local.filter_map(|volume| volume["metadata"]["annotations"][storage::FOLDER].as_str().map(PathBuf::from)).collect()
 }
 
 /// The source of a pod's volume. The error ends the sentence of a `FailedMount` Event.

@@ -11,6 +11,7 @@ use coracle_api::resources::{CONFIG_MAPS, NODES, PODS, SECRETS};
 use coracle_api::{
     Attributes, Body, GroupResource, Method, Object, ObjectKey, Request, Response, Revision, WatchEvent,
 };
+use coracle_api::{resources, storage};
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_runtime::{
     ContainerId, ContainerSpec, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
@@ -79,6 +80,8 @@ pub(super) struct Harness {
     token_refusal: Option<&'static str>,
     /// The use of pods by name, which stands for their memory, their disk and their processes.
     pub(super) used: BTreeMap<&'static str, u64>,
+    /// The size of each pod's claims.
+    pub(super) claim_bytes: BTreeMap<&'static str, u64>,
     /// The removable images of the runtime.
     pub(super) images: Vec<StoredImage>,
 }
@@ -157,6 +160,7 @@ impl Harness {
             tokens: 0,
             token_refusal: None,
             used: BTreeMap::new(),
+            claim_bytes: BTreeMap::new(),
             images: Vec::new(),
         };
         harness.step(Input::Tick);
@@ -240,6 +244,17 @@ impl Harness {
     pub(super) fn secret(&mut self, name: &str, kind: &str, data: Value) {
         let value = json!({"metadata": {"name": name, "namespace": "default"}, "type": kind, "data": data});
         self.store(ObjectKey::new(SECRETS, "default", name), value);
+    }
+
+    /// A claim of the class `local`, and its volume on this node.
+    pub(super) fn local_claim(&mut self, name: &str) {
+        let claim =
+            json!({"metadata": {"name": name, "namespace": "default", "uid": name}, "spec": {"volumeName": name}});
+        let csi = json!({"driver": storage::LOCAL_DRIVER, "volumeAttributes": {"node": "node-1"}});
+        let metadata = json!({"name": name, "annotations": {storage::FOLDER: format!("/volumes/{name}")}});
+        let volume = json!({"metadata": metadata, "spec": {"csi": csi, "claimRef": claim["metadata"]}});
+        self.store(ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, "default", name), claim);
+        self.store(ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name), volume);
     }
 
     pub(super) fn cluster_object(&mut self, resource: GroupResource, name: &str, mut value: Value) {
@@ -523,6 +538,10 @@ impl Harness {
             RuntimeEvent::StorageMeasured { pod, used } => {
                 let bytes = pod.as_str().strip_prefix("uid-").and_then(|pod| self.used.get(pod));
                 used.containers.extend(bytes.map(|bytes| ("c".to_owned(), *bytes)));
+            }
+            RuntimeEvent::ClaimsMeasured { pod, bytes } => {
+                *bytes =
+                    pod.as_str().strip_prefix("uid-").and_then(|pod| self.claim_bytes.get(pod)).copied().unwrap_or(0);
             }
             RuntimeEvent::Images { images, .. } => images.clone_from(&self.images),
             RuntimeEvent::ImageRemoved { id, .. } => self.images.retain(|image| image.id != *id),

@@ -142,13 +142,29 @@ fn a_node_that_starts_on_a_short_disk_keeps_its_images_until_it_knows_its_pods()
 }
 
 #[test]
-fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_claim() {
+fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path() {
     let mut h = Harness::new();
-    run(&mut h, "claims", 0, None, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "v"}}]}));
+    run(&mut h, "host", 0, None, json!({"volumes": [{"name": "v", "hostPath": {"path": "/var"}}]}));
     run(&mut h, "little", 2, None, json!({}));
     run(&mut h, "much", 500, None, json!({}));
     run(&mut h, "nothing", 0, None, json!({}));
-    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["much", "little", "claims"]);
+    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["much", "little", "host"]);
+}
+
+#[test]
+fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_a_larger_claim_that_does_not() {
+    let mut h = Harness::new();
+    for (name, size) in [("database", 600), ("hog", 300)] {
+        h.local_claim(name);
+        h.claim_bytes.insert(name, size * MIB);
+        run(&mut h, name, 0, None, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]}));
+    }
+    for second in 0..5 {
+        h.claim_bytes.insert("hog", (300 + 10 * second) * MIB);
+        measure(&mut h, Signal::NodeDisk, 50 * MIB, 1);
+    }
+    assert_eq!(h.status("hog")["reason"], "Evicted");
+    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["hog"]);
 }
 
 #[test]
