@@ -89,6 +89,7 @@ impl ResolvesServerCert for Certificates {
 #[cfg(test)]
 mod tests {
     use base64::Engine as _;
+    use rustls::pki_types::PrivateKeyDer;
     use serde_json::json;
 
     use super::*;
