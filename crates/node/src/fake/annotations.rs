@@ -38,13 +38,14 @@ pub(super) fn script(course: Course, annotations: &BTreeMap<String, String>) -> 
     let delay = read(annotations, DELAY, "duration", duration)?;
     let code = read(annotations, EXIT_CODE, "exit code", |text| text.parse::<u8>().ok())?;
     let said = delay.is_some() || code.is_some();
+    let exits = Script::exits(delay.unwrap_or(COMPLETES_AFTER), code.unwrap_or_default().into());
     Ok(match course {
         Course::Prepares => Script::exits(Duration::ZERO, 0),
         Course::Serves if !said => Script::runs(),
         Course::Accompanies => Script::runs(),
-        Course::Serves | Course::Completes => {
-            Script::exits(delay.unwrap_or(COMPLETES_AFTER), code.unwrap_or_default().into())
-        }
+        Course::Serves => exits,
+        // Ready at once, because the node would report nothing of a run of one second.
+        Course::Completes => Script { ready_after: Duration::ZERO, ..exits },
     })
 }
 
