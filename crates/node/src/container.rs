@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::events::EventType;
-use coracle_api::typed::{self, List, VolumeMount};
 use coracle_api::outgoing::ALLOWED_HOSTS;
+use coracle_api::typed::{self, List, VolumeMount};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
@@ -376,7 +376,7 @@ impl Container {
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
             // To ignore the annotation would leave open what the user believes closed.
-            Some(RuntimeKind::Container) if pod.value()["metadata"]["annotations"][ALLOWED_HOSTS].is_string() => {
+            Some(RuntimeKind::Container) if pod.annotations().get(ALLOWED_HOSTS).is_some() => {
                 return Err(format!(
                     "the annotation {ALLOWED_HOSTS} restricts only WebAssembly; use a NetworkPolicy for a pod with containers"
                 ));

@@ -9,7 +9,7 @@ mod key_values;
 #[cfg(all(feature = "client", feature = "wasm"))]
 mod library;
 mod members;
-#[cfg(feature = "wasm")]
+#[cfg(all(feature = "client", feature = "wasm"))]
 mod outgoing;
 mod support;
 #[cfg(all(feature = "wasm", target_os = "linux"))]

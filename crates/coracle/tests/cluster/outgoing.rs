@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use coracle::Cluster;
-use coracle::api::{Method, Request, UserInfo};
 use coracle_test_targets::needs_wasm_targets;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, LogParams};
 use serde_json::{Value, json};
 
 use crate::support::component::component;
@@ -24,8 +25,7 @@ async fn call(cluster: &Cluster, name: &str, annotations: Value, urls: &[&str]) 
     });
     at_last("the pod is taken", PATIENCE, async || cluster.apply(&pod.to_string()).await.ok()).await;
     cluster.wait_for(&format!("pod/{name}"), "phase=Succeeded", PATIENCE).await.unwrap();
-    let log = cluster.request(Request::new(Method::Get, format!("{PODS}/{name}/log"), UserInfo::default())).await;
-    String::from_utf8_lossy(&log.bytes()).into_owned()
+    Api::<Pod>::default_namespaced(cluster.client()).logs(name, &LogParams::default()).await.unwrap()
 }
 
 #[needs_wasm_targets]

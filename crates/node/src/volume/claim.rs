@@ -33,8 +33,11 @@ pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
 pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
     let writable = pod.spec().volumes().filter(|item| !item.persistent_volume_claim().read_only());
     let bound = writable.filter_map(|item| bound_volume(pod, item, objects).ok());
-    let local = bound.filter(|volume| storage::local_node(volume).is_some());
-    local.filter_map(|volume| volume["metadata"]["annotations"][storage::FOLDER].as_str().map(PathBuf::from)).collect()
+    let folder = |volume: Value| {
+        let volume = PersistentVolume(&volume);
+        volume.local_node().and(volume.metadata().annotations().get(storage::FOLDER)).map(PathBuf::from)
+    };
+    bound.filter_map(folder).collect()
 }
 
 /// The source of a pod's volume. The error ends the sentence of a `FailedMount` Event.
