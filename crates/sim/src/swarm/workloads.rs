@@ -102,8 +102,9 @@ impl Run<'_> {
             let line = self.line(&[rule]);
             self.c.apply(&line);
         }
-        // As in Kubernetes, a quota applies only once its status has the limits.
+        // As in Kubernetes, a quota applies only once its status has the limits, and the member that admits a request has seen them.
         self.c.run_until(|c| c.list("resourcequotas").iter().all(|quota| quota["status"]["hard"].is_object()));
+        self.c.run_until_members_agree();
         if plan.refusals > 0 {
             self.c.webhook(WEBHOOK_NAME, self.refusing_webhook());
             self.c.apply(WEBHOOK);
