@@ -184,16 +184,7 @@ impl Brain {
     }
 
     async fn next(&mut self) -> Next {
-        let due = self.plane.next_wakeup();
-        let clock = self.clock;
-        let timer = async {
-            match due {
-                // The work was sliced, so other tasks on this runtime get their turn first.
-                Some(due) if due <= clock.now().mono => tokio::task::yield_now().await,
-                Some(due) => clock.sleep_until(due).await,
-                None => std::future::pending().await,
-            }
-        };
+        let timer = self.clock.wake_at(self.plane.next_wakeup());
         tokio::select! {
             biased;
             message = self.inputs.recv() => message.map_or(Next::Stop, |message| Next::Message(Box::new(message))),

@@ -36,9 +36,14 @@ impl Clock {
         Now { mono, wall }
     }
 
-    /// Waits until a monotonic reading.
-    pub(crate) async fn sleep_until(self, instant: Instant) {
-        tokio::time::sleep_until(self.on_tokio(instant)).await;
+    /// Waits for the next wake-up of a state machine; for ever where it has none.
+    pub(crate) async fn wake_at(self, due: Option<Instant>) {
+        match due {
+            // The work was sliced, so other tasks get their turn first. A timer of the runtime would wait a millisecond.
+            Some(due) if due <= self.now().mono => tokio::task::yield_now().await,
+            Some(due) => tokio::time::sleep_until(self.on_tokio(due)).await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Runs a future until a monotonic reading; `None` when it has not ended by then.

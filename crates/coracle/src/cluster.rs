@@ -663,7 +663,7 @@ mod tests {
 
     use super::*;
     use crate::ClusterClock;
-    use crate::node::{Carrier, Joining, News};
+    use crate::node::{Joining, News};
 
     /// A runtime that takes a minute to remove its containers.
     #[derive(Debug, Default)]
@@ -696,7 +696,7 @@ mod tests {
             start::node::start_loop(&cluster.site, cluster.members.write().unwrap().values_mut().next().unwrap());
         let slow = Arc::new(Slow::default());
         let agent = NodeAgent::new(NodeConfig::new("slow"), None, cluster.process().fork_rng());
-        let joining = Joining { name: "slow".into(), agent, runtime: Carrier::Real(slow.clone()), keeper: None };
+        let joining = Joining { agent, runtime: slow.clone(), keeper: None };
         news.send(News::Join(Box::new(joining))).unwrap();
         while cluster.site.nodes.runtime("slow").is_none() {
             tokio::task::yield_now().await;

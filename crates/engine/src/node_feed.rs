@@ -93,6 +93,11 @@ impl NodeFeed {
         news.into_iter().map(|(_, event)| event).collect()
     }
 
+    /// The nodes that were added.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &String> {
+        self.nodes.keys()
+    }
+
     /// Forgets a node.
     pub fn remove(&mut self, node: &str) {
         for key in self.nodes.remove(node).unwrap_or_default().counts.into_keys() {

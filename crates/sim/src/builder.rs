@@ -48,7 +48,7 @@ impl Builder {
         self
     }
 
-    /// Adds large fake nodes, `fake-0` and on.
+    /// Adds large fake nodes, `fake-0` and on. The leader runs them, as in production, so they follow no scripts and have no faults of their own.
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
         self.fake_nodes = nodes;
         self
@@ -134,14 +134,13 @@ impl Builder {
             config.runtimes.values_mut().for_each(|runtime| {
                 runtime.features.retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));
             });
-            cluster.register(config);
+            cluster.register(&config);
+            cluster.world.add_node(config);
         }
         for index in 0..self.fake_nodes {
             let mut config = NodeConfig::new(format!("fake-{index}"));
-            config.capacity = Capacity { cpu_millis: 32_000, memory: 256 << 30, pods: 110 };
             config.annotations.insert("kwok.x-k8s.io/node".into(), "fake".into());
-            config = config.fake();
-            cluster.register(config);
+            cluster.register(&config);
         }
         cluster.settle();
         cluster.world.history = History::default();
@@ -151,7 +150,7 @@ impl Builder {
 
 impl TestCluster {
     #[track_caller]
-    fn register(&mut self, config: NodeConfig) {
+    fn register(&mut self, config: &NodeConfig) {
         let node = json!({
             "kind": "Node", "apiVersion": "v1",
             "metadata": {"name": config.name, "labels": config.labels, "annotations": config.annotations},
@@ -159,6 +158,5 @@ impl TestCluster {
         let response =
             self.request(Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node));
         assert!(response.is_success(), "{:?}", response.failure());
-        self.world.add_node(config);
     }
 }

@@ -373,7 +373,8 @@ impl TestCluster {
     /// How many containers run on a node.
     #[track_caller]
     pub fn running_containers(&mut self, node: &str) -> usize {
-        self.world.seat(node).running()
+        let fake = self.world.members.iter().find_map(|member| member.fake_nodes.as_ref()?.fake_containers(node));
+        fake.unwrap_or_else(|| self.world.seat(node).running())
     }
 
     /// A line for each container that runs anywhere: its node, its pod's name and uid, its instance.

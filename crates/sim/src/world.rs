@@ -3,7 +3,6 @@
 //! Events of one instant come in the order in which they were made; timers of that instant come after them. Nothing here
 //! decides anything about Kubernetes: inputs go to the machines, and the world simulates their outputs.
 
-mod event_writer;
 mod member;
 mod mutant;
 mod node;
@@ -21,7 +20,6 @@ use coracle_api::Response;
 use coracle_apiserver::ServerOptions;
 use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
 use coracle_engine::{ControlPlaneOptions, Input, Interrupted, Priority, Settled, Waited};
-use coracle_node::RequestId;
 use coracle_node::fake::Script;
 use coracle_raft::{Config, MemberId, PersistId};
 use coracle_runtime::RuntimeEvent;
@@ -88,9 +86,7 @@ pub(crate) enum Event {
     /// A paused member goes on with the inputs that came meanwhile.
     Unpause { member: usize, boot: u64, is_work: bool },
     /// A node's agent is answered.
-    Answer { node: String, agent: u64, id: RequestId, response: Response },
-    /// An Event of a node was written, or not.
-    Recorded { node: String, agent: u64, success: bool },
+    Answer { to: node::Requester, response: Response },
     /// An event of a node's runtime; `later`: it is a timer, not work in flight.
     Runtime { node: String, power: u64, event: RuntimeEvent, later: bool },
     /// A node's checkpoint is durable.
@@ -130,6 +126,7 @@ impl Event {
             }
             Self::Look { member } | Self::Leave { member, .. } => Some(*member),
             Self::Peer { to, .. } | Self::State { to, .. } => Some(*to),
+            Self::Answer { to: node::Requester { host: node::Host::Member(member), .. }, .. } => Some(*member),
             _ => None,
         }
     }
@@ -186,8 +183,7 @@ impl fmt::Debug for Event {
             }
             Self::Deadline { flow, .. } => write!(f, "flow {flow} has waited long enough"),
             Self::Unpause { member, .. } => write!(f, "member {} takes a waiting input", member + 1),
-            Self::Recorded { node, success, .. } => write!(f, "{node} event written {success}"),
-            Self::Answer { node, response, .. } => write!(f, "{node} answered {}", response.status),
+            Self::Answer { to, response } => write!(f, "{} answered {}", to.node, response.status),
             Self::Runtime { node, event, .. } => match event {
                 RuntimeEvent::ContainerStarted { id, result } => write!(f, "{node} started {id} {}", result.is_ok()),
                 RuntimeEvent::ContainerExited { id, exit } => write!(f, "{node} exited {id} {}", exit.code),
@@ -246,7 +242,7 @@ pub(crate) struct World {
     next_event: u64,
     /// How many of the events are work under way.
     work: usize,
-    timers: DelayQueue<String>,
+    timers: DelayQueue<node::Host>,
     flows: BTreeMap<u64, request::Running>,
     next_flow: u64,
     pub(crate) followers: Vec<watch::Follower>,
@@ -414,9 +410,9 @@ impl World {
         if let Some(event) = self.pop() {
             self.trace.note(due, format_args!("{event:?}"));
             self.happen(event);
-        } else if let Some(node) = self.timers.pop(due) {
-            self.trace.note(due, format_args!("{node} timer"));
-            self.tick_node(&node);
+        } else if let Some(host) = self.timers.pop(due) {
+            self.trace.note(due, format_args!("{host:?} timer"));
+            self.tick_nodes(host);
         } else {
             let wakeup = |m: &usize| self.members[*m].next_wakeup().map_or((true, Instant::ZERO), |due| (false, due));
             let m = (0..self.members.len()).min_by_key(wakeup);
@@ -472,8 +468,7 @@ impl World {
             Event::Resume { flow, waited } => self.resume(flow, waited),
             Event::Deadline { flow, .. } => self.interrupt(flow, Interrupted::TimedOut),
             Event::Unpause { member, boot, is_work } => self.unpause(member, boot, is_work),
-            Event::Answer { node, agent, id, response } => self.answer_node(&node, agent, id, response),
-            Event::Recorded { node, agent, success } => self.event_written(&node, agent, success),
+            Event::Answer { to, response } => self.answer_node(to, response),
             Event::Runtime { node, power, event, .. } => self.runtime_event(&node, power, event),
             Event::Checkpoint { node, agent, power, bytes } => self.keep_checkpoint(&node, agent, power, bytes),
             Event::Look { member } => self.look(member),
@@ -497,9 +492,16 @@ impl World {
         }
         self.reached(m, revision);
         self.poll_watches(m);
-        if !std::mem::replace(&mut self.members[m].looking, true) {
+        if !self.members[m].looking {
             let delay = self.travel();
-            self.schedule(delay, Event::Look { member: m });
+            self.look_soon(m, delay);
+        }
+    }
+
+    /// Lets a member's nodes see its view, unless that is scheduled already.
+    fn look_soon(&mut self, member: usize, delay: Duration) {
+        if !std::mem::replace(&mut self.members[member].looking, true) {
+            self.schedule(delay, Event::Look { member });
         }
     }
 

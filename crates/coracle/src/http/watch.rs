@@ -125,12 +125,7 @@ fn join(mut frames: Vec<Bytes>) -> Bytes {
 /// Waits until the watched resource changes, the watcher has something to do, or the server stops.
 async fn wait(state: &mut State, polled: Revision, wake_at: Option<Instant>) {
     let clock = state.process.clock;
-    let timer = async {
-        match wake_at {
-            Some(instant) => clock.sleep_until(instant).await,
-            None => std::future::pending().await,
-        }
-    };
+    let timer = clock.wake_at(wake_at);
     tokio::select! {
         changed = state.views.wait_for(|view| state.watcher.last_change(view) != polled) => state.closed |= changed.is_err(),
         () = timer => {}

@@ -54,7 +54,7 @@ impl RuntimeHost for Host {
             _ => {}
         }
         // The loop is gone only when the process is.
-        let _ = self.news.send(News::Runtime(self.node.clone(), event));
+        let _ = self.news.send(News::agent(self.node.as_str(), coracle_node::Input::Runtime(event)));
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {

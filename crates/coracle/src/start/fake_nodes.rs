@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use coracle_engine::FAKE_CAPACITY;
 use coracle_node::NodeConfig;
 use futures_util::future::try_join_all;
 
 use super::registration::{PREFIX, prefix_for, register};
-use crate::node::FAKE_CAPACITY;
 use crate::process::Process;
 use crate::{ClusterBuilder, Error};
 

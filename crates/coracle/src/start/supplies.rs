@@ -68,7 +68,7 @@ impl Meter {
         let measure = async {
             loop {
                 let (supplies, interval) = self.measure();
-                let _ = news.send(News::Measured(self.node.clone(), supplies));
+                let _ = news.send(News::agent(self.node.as_str(), coracle_node::Input::Measured(supplies)));
                 tokio::time::sleep(interval).await;
             }
         };

@@ -13,7 +13,7 @@ use super::machine::{describe_machine, machine_capacity};
 use super::registration::register;
 use super::supplies::{self, Meter};
 use crate::member::{Member, Site};
-use crate::node::{Carrier, Host, Joining, Keeper, News};
+use crate::node::{Host, Joining, Keeper, News};
 use crate::process::Process;
 use crate::{ClusterClock, Error, ErrorKind, images};
 
@@ -85,8 +85,8 @@ pub(super) async fn join(
         None => (None, None),
     };
     config.checkpoints = keeper.is_some();
-    let agent = NodeAgent::new(config.clone(), checkpoint, process.fork_rng());
-    Ok(Joining { name: config.name, agent, runtime: Carrier::Real(runtime), keeper })
+    let agent = NodeAgent::new(config, checkpoint, process.fork_rng());
+    Ok(Joining { agent, runtime, keeper })
 }
 
 /// Names the paths that no pod may mount. All members of the process share the data directory, and `folder` is this member's part.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_base::{Instant, Now, Rng};
 use coracle_engine::{
-    ControlPlane, InboxOrder, Input, Interrupted, NodeFeed, Output, PeerMessage, Priority, ProposalId, Published,
+    ControlPlane, InboxOrder, Input, Interrupted, NodeSet, Output, PeerMessage, Priority, ProposalId, Published,
     QuorumLoss, Readiness, Restored, clock_jumped,
 };
 use coracle_raft::{MemberId, PersistId, ReadId};
@@ -49,7 +49,8 @@ pub(crate) struct Member {
     /// The state as it was last looked at, and for the invariants: nothing after a start.
     pub(super) noted: coracle_api::Revision,
     pub(super) checked: Option<View>,
-    pub(super) feed: NodeFeed,
+    /// The fake nodes, while its process runs.
+    pub(crate) fake_nodes: Option<NodeSet>,
     pub(super) looking: bool,
     /// How far its wall clock is ahead, and its time at the last step.
     pub(super) ahead: Duration,
@@ -109,7 +110,7 @@ impl Member {
             owed: coracle_api::Revision(0),
             noted: coracle_api::Revision(0),
             checked: None,
-            feed: NodeFeed::default(),
+            fake_nodes: None,
             looking: false,
             ahead: Duration::ZERO,
             last_step: None,
@@ -140,6 +141,11 @@ impl Member {
     /// Its view, once it has caught up since its start.
     pub(crate) fn serving_view(&self) -> Option<&View> {
         self.plane.as_ref().filter(|_| self.serving).map(ControlPlane::view)
+    }
+
+    /// Whether it leads and its controllers run.
+    pub(super) fn leads(&self) -> bool {
+        self.plane.as_ref().is_some_and(ControlPlane::is_leading)
     }
 
     /// Its brain, while it runs.
@@ -198,7 +204,7 @@ impl World {
         member.owed = owed;
         member.checked = None;
         member.last_step = None;
-        member.feed = NodeFeed::default();
+        member.fake_nodes = Some(NodeSet::new(self.scripts.clone(), member.rng.clone().fork()));
         let (seed, id, voters) = (member.rng.next_u64(), member.id, member.voters.clone());
         let restored = member.disk.restored(store);
         let kept = member.kept.take().map(|kept| Store::restore(store.clone(), &kept).expect("a state is whole"));
@@ -223,6 +229,7 @@ impl World {
         let plane = member.plane.take().expect("the member runs");
         member.kept = keeps.then(|| plane.view().snapshot());
         member.wakeup = None;
+        member.fake_nodes = None;
         let serving = std::mem::replace(&mut member.serving, false);
         if serving && alone {
             member.lost = Some(seen);
@@ -298,7 +305,9 @@ impl World {
 
     fn step_plane(&mut self, m: usize, now: Now, input: Input) {
         let Member { plane: Some(plane), wakeup, .. } = &mut self.members[m] else { return };
+        let led = plane.is_leading();
         let outputs = plane.step(now, input);
+        let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
         for output in outputs {
             self.carry_out(m, output);
@@ -308,6 +317,9 @@ impl World {
             self.serve(m);
         }
         self.interrupt_without_quorum(m);
+        if lead_changed {
+            self.look_soon(m, Duration::ZERO);
+        }
     }
 
     /// The member has everything that was acknowledged: nodes and clients are let in.

@@ -1,17 +1,19 @@
 //! The nodes: an agent, a runtime, and the state that survives each kind of failure.
+//!
+//! Each node is a process with a [`NodeSet`] of its own. Each member has one more, for the fake nodes that it runs while it leads.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::NODES;
-use coracle_api::{ObjectKey, Request, Response, Revision, WatchEvent};
-use coracle_base::Instant;
-use coracle_engine::{Input as BrainInput, unavailable};
+use coracle_api::{ObjectKey, Request, Response, Revision};
+use coracle_engine::{Input as BrainInput, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput, unavailable};
 use coracle_node::fake::FakeRuntime;
-use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId};
+use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_store::View;
 
-use super::event_writer::EventWriter;
 use super::request::{Flow, Origin};
 use super::{Event, World};
 use crate::disk::{LATENCY, latency};
@@ -19,19 +21,38 @@ use crate::disk::{LATENCY, latency};
 /// How long a node waits before it looks for a member again.
 const RECONNECT_WAIT: Duration = Duration::from_secs(1);
 
+/// A process that has a [`NodeSet`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Host {
+    /// The process of this node.
+    Node(String),
+    /// A member.
+    Member(usize),
+}
+
+/// The sender of a node's request, in one start of its process.
+#[derive(Clone, Debug)]
+pub(crate) struct Requester {
+    pub(super) host: Host,
+    start: u64,
+    pub(super) node: Arc<str>,
+    id: NodeRequest,
+}
+
 /// One node.
 #[derive(Debug)]
 pub(crate) struct Seat {
     config: NodeConfig,
     /// `None`: its process does not run.
-    agent: Option<NodeAgent>,
+    agent: Option<NodeSet>,
     /// Counts the starts of the agent and of its runtime. Events of an earlier start are dropped.
     starts: u64,
     power: u64,
     runtime: FakeRuntime,
-    events: EventWriter,
     /// Whether it can reach the API server.
     connected: bool,
+    /// The start of its member from which it has a listing.
+    listed_by: Option<(usize, u64)>,
     /// The member that it is connected to.
     member: usize,
     /// The last revision that the agent got. No other member may show it an older one.
@@ -78,8 +99,8 @@ impl World {
             starts: 0,
             power: 0,
             runtime,
-            events: EventWriter::default(),
             connected: true,
+            listed_by: None,
             member,
             told: Revision(0),
             checkpoint: None,
@@ -103,7 +124,7 @@ impl World {
 
     /// The agent starts, from its checkpoint where there is one.
     pub(crate) fn start_agent(&mut self, node: &str) {
-        let rng = self.rng.fork();
+        let mut rng = self.rng.fork();
         let seat = self.seat(node);
         assert!(seat.agent.is_none(), "{node} runs");
         let checkpoint: Option<Checkpoint> = seat
@@ -111,18 +132,17 @@ impl World {
             .as_ref()
             .map(|bytes| serde_json::from_slice(bytes).expect("a checkpoint is read as it was written"));
         seat.starts += 1;
-        seat.events = EventWriter::default();
-        seat.agent = Some(NodeAgent::new(seat.config.clone(), checkpoint, rng));
-        self.step_node(node, Input::Tick);
+        seat.listed_by = None;
+        seat.agent = Some(NodeSet::new(BTreeMap::new(), rng.fork()));
+        let agent = NodeAgent::new(seat.config.clone(), checkpoint, rng);
+        self.step_set(&Host::Node(node.to_owned()), NodeSetInput::Join(Box::new(agent)));
         self.reconnect(node);
     }
 
     /// The agent's process ends; containers go on as Docker's would.
     pub(crate) fn stop_agent(&mut self, node: &str) {
         assert!(self.seat(node).agent.take().is_some(), "{node} does not run");
-        self.timers.remove(&node.to_owned());
-        let member = self.seat(node).member;
-        self.members[member].feed.remove(node);
+        self.timers.remove(&Host::Node(node.to_owned()));
     }
 
     /// The whole node goes: agent, runtime, containers, and unsynced writes.
@@ -138,8 +158,7 @@ impl World {
     /// The node goes on, and nothing it says reaches the API server any more, nor the other way round.
     pub(crate) fn cut_node(&mut self, node: &str) {
         self.seat(node).connected = false;
-        let member = self.seat(node).member;
-        self.members[member].feed.remove(node);
+        self.seat(node).listed_by = None;
     }
 
     /// The node reaches the API server again.
@@ -170,8 +189,6 @@ impl World {
         };
         self.seat(node).member = member;
         let Some(view) = self.members[member].serving_view().cloned() else { return };
-        // The added node must not hear of the changes up to now a second time.
-        self.look(member);
         self.feed_node(node, &view);
     }
 
@@ -199,79 +216,53 @@ impl World {
     pub(super) fn feed_node(&mut self, node: &str, view: &View) {
         let member = self.seat(node).member;
         self.seat(node).told = view.revision();
-        self.step_node(node, Input::Listing);
-        for event in self.members[member].feed.add(view, node) {
-            self.tell(node, event);
-        }
-        self.step_node(node, Input::Synced);
+        self.seat(node).listed_by = Some((member, self.members[member].boot));
+        self.step_set(&Host::Node(node.to_owned()), NodeSetInput::List(node.into(), view.clone()));
     }
 
-    /// Passes the latest changes to a member's agents.
+    /// Passes a member's newest view to the nodes that follow it.
     pub(super) fn look(&mut self, member: usize) {
         self.members[member].looking = false;
         let Some(view) = self.members[member].serving_view().cloned() else { return };
-        let (news, anew) = self.members[member].feed.poll(&view);
-        let mut relisted = Vec::new();
-        for (name, seat) in self.seats.iter_mut().filter(|(_, seat)| seat.hears() && seat.member == member) {
+        let listed_by = Some((member, self.members[member].boot));
+        let mut following = Vec::new();
+        for (name, seat) in self.seats.iter_mut().filter(|(_, seat)| seat.hears() && seat.listed_by == listed_by) {
             seat.told = view.revision();
-            if anew {
-                relisted.push(name.clone());
+            following.push(Host::Node(name.clone()));
+        }
+        for host in following {
+            self.step_set(&host, NodeSetInput::View { view: view.clone(), leads: false });
+        }
+        let leads = self.members[member].leads();
+        self.step_set(&Host::Member(member), NodeSetInput::View { view, leads });
+    }
+
+    pub(super) fn tick_nodes(&mut self, host: Host) {
+        if let Host::Member(m) = host
+            && let Some(until) = self.members[m].paused.filter(|until| *until > self.now.mono)
+        {
+            return self.timers.set(host, until);
+        }
+        self.step_set(&host, NodeSetInput::Tick);
+    }
+
+    /// The start of a host's process, its member, and whether it reaches that.
+    fn connection(&mut self, host: &Host) -> (u64, usize, bool) {
+        match host {
+            Host::Node(node) => {
+                let seat = self.seat(node);
+                (seat.starts, seat.member, seat.connected)
             }
-        }
-        for node in &relisted {
-            self.step_node(node, Input::Listing);
-        }
-        for (node, event) in news {
-            self.tell(&node, event);
-        }
-        for node in &relisted {
-            self.step_node(node, Input::Synced);
+            Host::Member(m) => (self.members[*m].boot, *m, true),
         }
     }
 
-    fn tell(&mut self, node: &str, event: WatchEvent) {
-        let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = &event else {
-            return;
-        };
-        let resource = object.key().resource.clone();
-        self.step_node(node, Input::Watch { resource, event });
-    }
-
-    pub(super) fn tick_node(&mut self, node: &str) {
-        let now = self.now.mono;
-        if self.seat(node).agent.as_ref().and_then(NodeAgent::next_wakeup).is_some_and(|due| due <= now) {
-            self.step_node(node, Input::Tick);
-        } else {
-            self.set_timer(node);
-        }
-    }
-
-    fn set_timer(&mut self, node: &str) {
-        match self.seat(node).agent.as_ref().and_then(NodeAgent::next_wakeup) {
-            Some(due) => self.timers.set(node.to_owned(), due.max(Instant::ZERO)),
-            None => self.timers.remove(&node.to_owned()),
-        }
-    }
-
-    /// Sends the node's next Event, if none is under way.
-    fn write_event(&mut self, node: &str) {
-        if let Some(request) = self.seat(node).events.next(node) {
-            self.send(node, None, request);
-        }
-    }
-
-    pub(super) fn event_written(&mut self, node: &str, agent: u64, success: bool) {
-        if self.seat(node).starts == agent {
-            self.seat(node).events.written(success);
-            self.write_event(node);
-        }
-    }
-
-    pub(super) fn answer_node(&mut self, node: &str, agent: u64, id: RequestId, response: Response) {
-        if self.seat(node).starts == agent {
+    pub(super) fn answer_node(&mut self, Requester { host, start, node, id }: Requester, response: Response) {
+        let (current, _, connected) = self.connection(&host);
+        if current == start {
             // An answer that cannot reach the node is a failure there.
-            let response = if self.seat(node).connected { response } else { unavailable("the network is down").into() };
-            self.step_node(node, Input::Answer(id, response));
+            let response = if connected { response } else { unavailable("the network is down").into() };
+            self.step_set(&host, NodeSetInput::Answer(node, id, response));
         }
     }
 
@@ -303,44 +294,49 @@ impl World {
     }
 
     fn step_node(&mut self, node: &str, input: Input) {
-        let now = self.now;
-        let seat = self.seat(node);
-        let Some(agent) = &mut seat.agent else { return };
-        let outputs = agent.step(now, input);
-        for output in outputs {
-            self.carry_out_for(node, output);
-        }
-        self.set_timer(node);
+        self.step_set(&Host::Node(node.to_owned()), NodeSetInput::Agent(node.into(), input));
     }
 
-    fn carry_out_for(&mut self, node: &str, output: Output) {
+    fn step_set(&mut self, host: &Host, input: NodeSetInput) {
+        let now = self.now;
+        let set = match host {
+            Host::Node(node) => &mut self.seat(node).agent,
+            Host::Member(m) => &mut self.members[*m].fake_nodes,
+        };
+        let Some(set) = set else { return };
+        let outputs: Vec<_> = set.step(now, input).collect();
+        let wants_view = set.wants_view();
+        match set.next_wakeup() {
+            Some(due) => self.timers.set(host.clone(), due),
+            None => self.timers.remove(host),
+        }
+        for (node, output) in outputs {
+            self.carry_out_for(host, node, output);
+        }
+        // A node's views travel to it, so only a member can give one at once.
+        if let (true, Host::Member(m)) = (wants_view, host) {
+            self.look_soon(*m, Duration::ZERO);
+        }
+    }
+
+    fn carry_out_for(&mut self, host: &Host, node: Arc<str>, output: NodeSetOutput) {
+        let (start, member, connected) = self.connection(host);
         match output {
-            Output::Request(id, request) => self.send(node, Some(id), request),
-            Output::Runtime(command) => self.command(node, &command),
-            Output::Checkpoint(checkpoint) => {
+            NodeSetOutput::Request(id, request) => {
+                self.send(Requester { host: host.clone(), start, node, id }, request)
+            }
+            NodeSetOutput::Runtime(command) => self.command(&node, &command),
+            NodeSetOutput::Checkpoint(checkpoint) => {
                 let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
-                let (took, power) = (latency(LATENCY, &mut self.rng), self.seat(node).power);
-                let agent = self.seat(node).starts;
-                self.schedule(took, Event::Checkpoint { node: node.to_owned(), agent, power, bytes });
+                let (took, power) = (latency(LATENCY, &mut self.rng), self.seat(&node).power);
+                self.schedule(took, Event::Checkpoint { node: node.to_string(), agent: start, power, bytes });
             }
-            Output::Event(record) => {
-                let now = self.now;
-                let Self { seats, rng, .. } = self;
-                let Some(seat) = seats.get_mut(node) else { return };
-                seat.events.record(node, record, now, rng);
-                self.write_event(node);
+            NodeSetOutput::Heartbeat(_) if connected => {
+                let (delay, boot) = (self.travel(), self.members[member].boot);
+                self.schedule(delay, Event::Brain { member, boot, input: BrainInput::Heartbeat(node.to_string()) });
             }
-            Output::Heartbeat(_) => {
-                if self.seat(node).connected {
-                    let (delay, member) = (self.travel(), self.seat(node).member);
-                    let boot = self.members[member].boot;
-                    let input = BrainInput::Heartbeat(node.to_owned());
-                    self.schedule(delay, Event::Brain { member, boot, input });
-                }
-            }
-            // The simulator has no Dialer.
-            Output::RouteChanged { .. } => {}
-            other => panic!("an output that this driver does not know: {other:?}"),
+            // The simulator has no Dialer and keeps no logs.
+            _ => {}
         }
     }
 
@@ -354,11 +350,10 @@ impl World {
         }
     }
 
-    fn send(&mut self, node: &str, id: Option<RequestId>, request: Request) {
-        let delay = self.travel();
-        let seat = self.seat(node);
-        let (member, origin) = (seat.member, Origin::Node { node: node.to_owned(), agent: seat.starts, id });
-        if seat.connected {
+    fn send(&mut self, requester: Requester, request: Request) {
+        let (delay, (_, member, connected)) = (self.travel(), self.connection(&requester.host));
+        let origin = Origin::Node(requester);
+        if connected {
             let flow = Flow::new(origin, None, request).via(member);
             self.schedule(delay, Event::Arrive(Box::new(flow)));
         } else {

@@ -6,10 +6,10 @@ use coracle_api::{Method, Request, Response, Revision, Status};
 use coracle_apiserver::{Callout, Heartbeats, WebhookScript};
 use coracle_base::Instant;
 use coracle_engine::{ActionId, Answer, Input, Interrupted, RequestHandler, Settled, Step, Wait, Waited, unavailable};
-use coracle_node::RequestId;
 use coracle_store::Transaction;
 
 use super::mutant::foretell;
+use super::node::Requester;
 use super::{Event, EventKey, World};
 use crate::Mutation;
 use crate::history::{Outcome, Ticket};
@@ -23,8 +23,8 @@ pub(crate) enum Origin {
     Brain(usize, u64, ActionId),
     /// A client that follows a resource, in one of its attempts.
     Follower { follower: usize, attempt: u64 },
-    /// A node's agent; without an id, its Event writer.
-    Node { node: String, agent: u64, id: Option<RequestId> },
+    /// A node.
+    Node(Requester),
 }
 
 /// The request that a proposal belongs to, and its index among those that the request made together.
@@ -258,13 +258,9 @@ impl World {
                 let input = Input::Answered(id, response);
                 self.schedule(Duration::ZERO, Event::Brain { member, boot, input });
             }
-            Origin::Node { node, agent, id: Some(id) } => {
+            Origin::Node(to) => {
                 let delay = self.travel();
-                self.schedule(delay, Event::Answer { node, agent, id, response });
-            }
-            Origin::Node { node, agent, id: None } => {
-                let (delay, success) = (self.travel(), response.is_success());
-                self.schedule(delay, Event::Recorded { node, agent, success });
+                self.schedule(delay, Event::Answer { to, response });
             }
         }
     }

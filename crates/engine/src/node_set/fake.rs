@@ -1,4 +1,4 @@
-//! A fake node's runtime in the loop: scripted events wait here until they are due.
+//! A fake node's runtime: scripted events wait here until they are due.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 
 /// A runtime that runs nothing, with its events to come.
 #[derive(Debug, Default)]
-pub(crate) struct FakeNode {
+pub(super) struct FakeNode {
     runtime: FakeRuntime,
     due: DelayQueue<u64>,
     events: BTreeMap<u64, RuntimeEvent>,
@@ -21,7 +21,7 @@ pub(crate) struct FakeNode {
 
 impl FakeNode {
     /// A runtime whose containers behave as the scripts of their images say.
-    pub(crate) fn scripted(scripts: &BTreeMap<String, Script>) -> Self {
+    pub(super) fn scripted(scripts: &BTreeMap<String, Script>) -> Self {
         let mut runtime = FakeRuntime::new();
         for (image, script) in scripts {
             runtime.script(image, script.clone());
@@ -30,7 +30,7 @@ impl FakeNode {
     }
 
     /// Takes a command.
-    pub(crate) fn command(&mut self, command: &RuntimeCommand, now: Now) {
+    pub(super) fn command(&mut self, command: &RuntimeCommand, now: Now) {
         // An empty answer would wake the agent a second time for each heartbeat.
         if matches!(command, RuntimeCommand::Stats) && !self.runtime.has_had_load() {
             return;
@@ -40,7 +40,7 @@ impl FakeNode {
     }
 
     /// Takes over the containers of a pod that ran under an earlier leader or process.
-    pub(crate) fn resume(&mut self, pod: &Arc<Object>, config: &NodeConfig, now: Now) {
+    pub(super) fn resume(&mut self, pod: &Arc<Object>, config: &NodeConfig, now: Now) {
         let events = self.runtime.resume(pod, config, now);
         self.schedule(events, now);
     }
@@ -54,12 +54,12 @@ impl FakeNode {
     }
 
     /// Notes a changed pod, whose pretended usage may differ now.
-    pub(crate) fn pod_changed(&mut self, pod: &Object, now: Now) {
+    pub(super) fn pod_changed(&mut self, pod: &Object, now: Now) {
         self.runtime.pod_changed(pod, now);
     }
 
     /// The events whose time has come and that still happen.
-    pub(crate) fn due(&mut self, now: Now) -> Vec<RuntimeEvent> {
+    pub(super) fn due(&mut self, now: Now) -> Vec<RuntimeEvent> {
         let mut due = Vec::new();
         while let Some(number) = self.due.pop(now.mono) {
             due.extend(self.events.remove(&number));
@@ -70,8 +70,13 @@ impl FakeNode {
         due
     }
 
+    /// How many containers run.
+    pub(super) fn running(&self) -> usize {
+        self.runtime.running()
+    }
+
     /// When the next is due.
-    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
+    pub(super) fn next_wakeup(&self) -> Option<Instant> {
         self.due.next()
     }
 }

@@ -1,0 +1,368 @@
+//! The nodes of one process: their agents, the feed of their objects, their Events, and the fake nodes of a leader.
+//!
+//! The set decides which agent hears what and when. Its driver carries outputs to runtimes, the API server and the brain.
+
+mod adoption;
+mod events;
+mod fake;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::events::EventRecorder;
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::settings::{ClusterSettings, SETTINGS, SettingsObject};
+use coracle_api::{Request, Response, Revision, Uid, WatchEvent};
+use coracle_base::{DelayQueue, Instant, Now, Rng};
+use coracle_node::fake::Script;
+use coracle_node::{Checkpoint, Heartbeat, Input, NodeAgent, Output, RequestId};
+use coracle_runtime::RuntimeCommand;
+use coracle_store::View;
+
+use crate::node_feed::NodeFeed;
+use adoption::Adoption;
+use events::{EventBudget, EventName, EventQueue};
+use fake::FakeNode;
+
+pub use adoption::FAKE_CAPACITY;
+
+/// The most inputs that agents get between two checks of their timers.
+const TURNS_MAX: usize = 64;
+/// The most rounds of immediate answers from a fake runtime before its agent gets its tick.
+const ANSWERS_MAX: usize = 16;
+/// How many events of runtimes are kept for nodes that have not joined yet.
+const EARLY_MAX: usize = 64;
+
+/// An input of [`NodeSet::step`].
+#[derive(Debug)]
+pub enum NodeSetInput {
+    /// Nothing but that time has passed.
+    Tick,
+    /// The agent of a node with a real runtime joins. It hears of no object before [`Self::List`].
+    Join(Box<NodeAgent>),
+    /// A node gets a full listing, because it is new or may have missed changes. No view may be older than an earlier one.
+    List(Arc<str>, View),
+    /// The newest view, whenever it changes and when [`NodeSet::wants_view`] says so.
+    View {
+        /// The view.
+        view: View,
+        /// Whether the member leads. Only the leader runs fake nodes, so each has one agent.
+        leads: bool,
+    },
+    /// An input for one agent: from its runtime, its disk or its machine.
+    Agent(Arc<str>, Input),
+    /// The answer to [`NodeSetOutput::Request`].
+    Answer(Arc<str>, NodeRequest, Response),
+}
+
+/// An output of [`NodeSet::step`], for one node.
+#[derive(Debug)]
+pub enum NodeSetOutput {
+    /// Take this through the API server, and tell [`NodeSetInput::Answer`], also after a failure.
+    Request(NodeRequest, Request),
+    /// A command for the node's real runtime.
+    Runtime(RuntimeCommand),
+    /// Save this, and tell the agent [`Input::CheckpointSaved`].
+    Checkpoint(Checkpoint),
+    /// Give the control plane [`crate::Input::Heartbeat`]. A fake node that still waits for its agent has no measurements.
+    Heartbeat(Option<Heartbeat>),
+    /// A pod has this address from now on, or (`None`) no pod has.
+    Route(IpAddr, Option<Uid>),
+    /// A pod of a real node exists, so its logs stay.
+    PodExists(Uid),
+    /// A pod of a real node is deleted.
+    PodDeleted(Uid),
+    /// A real node has heard of all its pods.
+    Listed,
+    /// The node has left the set, and these addresses of its pods lead nowhere.
+    Left(BTreeSet<IpAddr>),
+}
+
+/// Which request of a node an answer belongs to.
+#[derive(Clone, Debug)]
+pub struct NodeRequest(Requester);
+
+#[derive(Clone, Debug)]
+enum Requester {
+    Agent(RequestId),
+    Event(Box<EventName>),
+}
+
+/// One node of the set.
+#[derive(Debug)]
+struct Node {
+    name: Arc<str>,
+    agent: NodeAgent,
+    /// The runtime of a fake node. Deleting its Node removes the agent.
+    fake: Option<FakeNode>,
+    /// The addresses of its pods.
+    addresses: BTreeSet<IpAddr>,
+    events: EventQueue,
+    /// Its entry in the timers.
+    due: Option<Instant>,
+}
+
+/// The nodes of one process.
+#[derive(Debug)]
+pub struct NodeSet {
+    nodes: BTreeMap<Arc<str>, Box<Node>>,
+    feed: NodeFeed,
+    adoption: Adoption,
+    /// One recorder serves all nodes, so that its bound holds for the process.
+    recorder: EventRecorder,
+    event_budget: EventBudget,
+    /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a missing Engine only once.
+    early: Vec<(Arc<str>, Input)>,
+    timers: DelayQueue<Arc<str>>,
+    /// The inputs since the last tick.
+    turns: usize,
+    rng: Rng,
+    /// The revision of the settings that gave the heartbeat interval.
+    settings_seen: Option<Revision>,
+    heartbeat_interval: Duration,
+    /// The time of the current step, and its outputs.
+    now: Now,
+    out: Vec<(Arc<str>, NodeSetOutput)>,
+}
+
+impl NodeSet {
+    /// A set without nodes. `scripts` say how containers behave on fake nodes, by image.
+    pub fn new(scripts: BTreeMap<String, Script>, rng: Rng) -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            feed: NodeFeed::default(),
+            adoption: Adoption::new(scripts),
+            recorder: EventRecorder::default(),
+            event_budget: EventBudget::default(),
+            early: Vec::new(),
+            timers: DelayQueue::default(),
+            turns: 0,
+            rng,
+            settings_seen: None,
+            heartbeat_interval: ClusterSettings::default().heartbeat_interval(),
+            now: Now::default(),
+            out: Vec::new(),
+        }
+    }
+
+    /// When the next step has something to do without any other input.
+    pub fn next_wakeup(&self) -> Option<Instant> {
+        if self.adoption.needs_tick() { Some(Instant::ZERO) } else { self.timers.next() }
+    }
+
+    /// Whether [`NodeSetInput::View`] must come before other inputs, even with an unchanged view.
+    ///
+    /// Waiting fake nodes and pods have room, or a stream of inputs would hide changes until the watch window has lost them.
+    pub fn wants_view(&self) -> bool {
+        self.turns >= TURNS_MAX || self.adoption.can_start()
+    }
+
+    /// Whether the next view starts a fake node. That is a long step, so the driver lets other work go first.
+    pub fn adopts_next(&self) -> bool {
+        self.adoption.can_adopt()
+    }
+
+    /// How many containers run on a fake node; `None` for any other.
+    pub fn fake_containers(&self, node: &str) -> Option<usize> {
+        Some(self.nodes.get(node)?.fake.as_ref()?.running())
+    }
+
+    /// One step. It never waits. Each output comes with the name of its node.
+    pub fn step(&mut self, now: Now, input: NodeSetInput) -> std::vec::Drain<'_, (Arc<str>, NodeSetOutput)> {
+        self.now = now;
+        self.turns = self.turns.saturating_add(1);
+        match input {
+            NodeSetInput::Tick => self.tick(),
+            NodeSetInput::Join(agent) => _ = self.join(*agent, None),
+            NodeSetInput::List(node, view) => {
+                self.feed.remove(&node);
+                self.follow(&view);
+                self.list(&node, &view);
+            }
+            NodeSetInput::View { view, leads } => {
+                self.adoption.leads = leads;
+                self.follow(&view);
+                if self.turns > TURNS_MAX {
+                    self.tick();
+                }
+            }
+            NodeSetInput::Agent(node, input) if self.nodes.contains_key(&node) => self.step_agent(&node, input),
+            NodeSetInput::Agent(node, input @ Input::Runtime(_)) if self.early.len() < EARLY_MAX => {
+                self.early.push((node, input))
+            }
+            NodeSetInput::Agent(node, _) => tracing::debug!(%node, "an input for an unknown node is dropped"),
+            NodeSetInput::Answer(node, NodeRequest(Requester::Agent(id)), response) => {
+                self.adoption.requests = self.adoption.requests.saturating_sub(1);
+                self.step_agent(&node, Input::Answer(id, response));
+            }
+            NodeSetInput::Answer(node, NodeRequest(Requester::Event(event)), response) => {
+                self.event_written(&node, &event, &response);
+            }
+        }
+        self.out.drain(..)
+    }
+
+    /// Ends the set, and returns each node with the addresses of its pods.
+    pub fn into_routes(self) -> impl Iterator<Item = (Arc<str>, BTreeSet<IpAddr>)> {
+        self.nodes.into_iter().map(|(name, node)| (name, node.addresses))
+    }
+
+    fn join(&mut self, agent: NodeAgent, fake: Option<FakeNode>) -> Arc<str> {
+        let name: Arc<str> = agent.config().name.as_str().into();
+        let (addresses, events) = (BTreeSet::new(), EventQueue::default());
+        let node = Node { name: Arc::clone(&name), agent, fake, addresses, events, due: None };
+        self.nodes.insert(Arc::clone(&name), Box::new(node));
+        self.step_agent(&name, Input::Tick);
+        for (_, input) in self.early.extract_if(.., |(node, _)| *node == name).collect::<Vec<_>>() {
+            self.step_agent(&name, input);
+        }
+        self.step_agent(&name, Input::HeartbeatEvery(self.heartbeat_interval));
+        name
+    }
+
+    /// Tells a real node everything, and that this was everything. The feed must be at `view`.
+    fn list(&mut self, name: &Arc<str>, view: &View) {
+        self.step_agent(name, Input::Listing);
+        for event in self.feed.add(view, name) {
+            self.tell(name, event, view);
+        }
+        self.out.push((Arc::clone(name), NodeSetOutput::Listed));
+        self.step_agent(name, Input::Synced);
+    }
+
+    /// Passes the latest changes to the agents.
+    fn follow(&mut self, view: &View) {
+        self.find_fake_nodes(view);
+        self.read_settings(view);
+        let (news, anew) = self.feed.poll(view);
+        let relisted: Vec<String> = if anew { self.feed.nodes().cloned().collect() } else { Vec::new() };
+        for node in &relisted {
+            self.step_agent(node, Input::Listing);
+        }
+        for (node, event) in news {
+            if !self.holds_back(&node, &event, anew) {
+                self.tell(&node, event, view);
+            }
+        }
+        for node in &relisted {
+            self.step_agent(node, Input::Synced);
+        }
+        self.start_waiting(view);
+        self.keep_waiting_alive(view);
+    }
+
+    /// Passes a changed heartbeat interval to the agents.
+    fn read_settings(&mut self, view: &View) {
+        let changed = view.last_change(&SETTINGS);
+        if self.settings_seen.replace(changed) == Some(changed) {
+            return;
+        }
+        let settings = view.typed::<SettingsObject>(&ClusterSettings::key());
+        self.heartbeat_interval =
+            settings.map_or_else(ClusterSettings::default, |object| object.spec).heartbeat_interval();
+        for node in self.nodes.keys().cloned().collect::<Vec<_>>() {
+            self.step_agent(&node, Input::HeartbeatEvery(self.heartbeat_interval));
+        }
+    }
+
+    fn tell(&mut self, name: &str, event: WatchEvent, view: &View) {
+        let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = &event else {
+            return;
+        };
+        let Some(node) = self.nodes.get_mut(name) else { return };
+        let resource = object.key().resource.clone();
+        match &mut node.fake {
+            Some(_) if resource == NODES && adoption::has_lost_mark(object, view) => return self.dismiss(name),
+            Some(fake) if resource == PODS => fake.pod_changed(object, self.now),
+            None if resource == PODS => {
+                let is_deleted = matches!(event, WatchEvent::Deleted(_));
+                let output = if is_deleted { NodeSetOutput::PodDeleted } else { NodeSetOutput::PodExists };
+                self.out.extend(object.metadata().uid.clone().map(|uid| (Arc::clone(&node.name), output(uid))));
+            }
+            _ => {}
+        }
+        self.step_agent(name, Input::Watch { resource, event });
+    }
+
+    fn tick(&mut self) {
+        (self.turns, self.adoption.starts) = (0, 0);
+        // Wakes each agent once. An agent that is due again waits until other inputs have had their turn.
+        let due: Vec<Arc<str>> = std::iter::from_fn(|| self.timers.pop(self.now.mono)).collect();
+        for name in due {
+            if let Some(node) = self.nodes.get_mut(&name) {
+                node.due = None;
+            }
+            for _ in 0..ANSWERS_MAX {
+                if !self.tell_due(&name) {
+                    break;
+                }
+            }
+            self.step_agent(&name, Input::Tick);
+        }
+    }
+
+    /// Passes the due events of a fake runtime to its agent. Returns whether there were any.
+    fn tell_due(&mut self, name: &str) -> bool {
+        let Some(fake) = self.nodes.get_mut(name).and_then(|node| node.fake.as_mut()) else { return false };
+        let due = fake.due(self.now);
+        let any = !due.is_empty();
+        for event in due {
+            self.step_agent(name, Input::Runtime(event));
+        }
+        any
+    }
+
+    fn step_agent(&mut self, name: &str, input: Input) {
+        let Some(node) = self.nodes.get_mut(name) else { return };
+        let now = self.now;
+        for output in node.agent.step(now, input) {
+            let output = match (output, &mut node.fake) {
+                (Output::Request(id, request), _) => {
+                    self.adoption.requests += 1;
+                    NodeSetOutput::Request(NodeRequest(Requester::Agent(id)), request)
+                }
+                (Output::Runtime(command), Some(fake)) => {
+                    fake.command(&command, now);
+                    continue;
+                }
+                (Output::Runtime(command), None) => NodeSetOutput::Runtime(command),
+                (Output::Checkpoint(checkpoint), _) => NodeSetOutput::Checkpoint(checkpoint),
+                (Output::Heartbeat(heartbeat), _) => NodeSetOutput::Heartbeat(Some(heartbeat)),
+                (Output::RouteChanged { address, pod }, _) => {
+                    if pod.is_some() {
+                        node.addresses.insert(address);
+                    } else {
+                        node.addresses.remove(&address);
+                    }
+                    NodeSetOutput::Route(address, pod)
+                }
+                (Output::Event(record), _) => {
+                    if self.event_budget.allows(record.event_type, now.mono)
+                        && let Some(write) = self.recorder.record("kubelet", Some(name), &record, now, &mut self.rng)
+                    {
+                        self.event_budget.spend(record.event_type, now.mono);
+                        node.events.push(write);
+                        node.write_events(&mut self.out);
+                    }
+                    continue;
+                }
+                (other, _) => unreachable!("an agent wants something new: {other:?}"),
+            };
+            self.out.push((Arc::clone(&node.name), output));
+        }
+        let due =
+            [node.agent.next_wakeup(), node.fake.as_ref().and_then(FakeNode::next_wakeup)].into_iter().flatten().min();
+        // A starting pod takes many steps, and each leaves its agent due at once.
+        let from_now = |due: Option<Instant>| due.map(|due| due.max(now.mono));
+        if from_now(due) == from_now(node.due) {
+            return;
+        }
+        node.due = due;
+        match due {
+            Some(instant) => self.timers.set(Arc::clone(&node.name), instant),
+            None => self.timers.remove(&node.name),
+        }
+    }
+}

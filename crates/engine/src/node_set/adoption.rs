@@ -1,0 +1,232 @@
+//! Fake nodes: the leader gives an agent to each Node with the annotation, and limits how much they begin at a time.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::{Fields, Object, ObjectKey, Quantity, Revision, WatchEvent};
+use coracle_base::Instant;
+use coracle_node::fake::Script;
+use coracle_node::{Capacity, Input, NodeAgent, NodeConfig};
+use coracle_store::View;
+
+use super::fake::FakeNode;
+use super::{NodeSet, NodeSetOutput};
+
+/// The capacity of a fake node whose Node states none.
+pub const FAKE_CAPACITY: Capacity = Capacity { cpu_millis: 32_000, memory: 256 << 30, pods: 110 };
+/// The disk that it has for pods, in bytes: a terabyte, as many charts ask for some.
+const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
+/// While this many requests and starts are under way, new fake nodes and their new pods wait. A starting pod holds many times the
+/// memory of an idle one, and a full queue of the brain would lose heartbeats.
+const UNDER_WAY_MAX: usize = 256;
+
+/// The fake nodes and pods that wait, and the work under way that they wait for.
+#[derive(Debug, Default)]
+pub(super) struct Adoption {
+    pub(super) leads: bool,
+    /// The requests of all agents without an answer.
+    pub(super) requests: usize,
+    /// The fake pods that began since the last tick, which sends their requests.
+    pub(super) starts: usize,
+    /// Changed Nodes without an agent, which may be fake ones.
+    candidates: BTreeSet<Arc<str>>,
+    /// When the fake ones among them get their next heartbeat.
+    next_heartbeat: Instant,
+    /// New pods of fake nodes that wait for [`UNDER_WAY_MAX`], and their order.
+    held: BTreeSet<ObjectKey>,
+    held_order: VecDeque<ObjectKey>,
+    /// The revision of the last scan of the Nodes.
+    nodes_seen: Revision,
+    /// How containers behave on fake nodes, by image.
+    scripts: BTreeMap<String, Script>,
+}
+
+impl Adoption {
+    pub(super) fn new(scripts: BTreeMap<String, Script>) -> Self {
+        Self { scripts, ..Self::default() }
+    }
+
+    fn has_room(&self) -> bool {
+        self.requests + self.starts < UNDER_WAY_MAX
+    }
+
+    /// Whether a waiting node has room.
+    pub(super) fn can_adopt(&self) -> bool {
+        self.has_room() && !self.candidates.is_empty()
+    }
+
+    /// Whether a waiting node or pod has room.
+    pub(super) fn can_start(&self) -> bool {
+        self.can_adopt() || (self.has_room() && !self.held_order.is_empty())
+    }
+
+    /// Only a tick frees the room of starts, and their agents may be gone.
+    pub(super) fn needs_tick(&self) -> bool {
+        self.starts > 0 || self.can_adopt()
+    }
+}
+
+impl NodeSet {
+    fn is_fake(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.fake.is_some())
+    }
+
+    /// Notes the Nodes that may need a fake agent, and removes the agents of deleted ones.
+    pub(super) fn find_fake_nodes(&mut self, view: &View) {
+        if !self.adoption.leads {
+            self.adoption.nodes_seen = Revision(0);
+            self.adoption.candidates.clear();
+            for name in self.nodes.keys().filter(|name| self.is_fake(name)).cloned().collect::<Vec<_>>() {
+                self.dismiss(&name);
+            }
+            return;
+        }
+        if view.last_change(&NODES) <= self.adoption.nodes_seen {
+            return;
+        }
+        let seen = std::mem::replace(&mut self.adoption.nodes_seen, view.revision());
+        let name_of = |node: &Arc<Object>| Arc::clone(&node.key().name);
+        let names: BTreeSet<Arc<str>> = match view.changes_after(&NODES, seen) {
+            Ok(changes) if seen > Revision(0) => {
+                changes.iter().filter_map(|change| change.new.as_ref().or(change.old.as_ref())).map(name_of).collect()
+            }
+            _ => view.list(&NODES, None).map(name_of).chain(self.nodes.keys().cloned()).collect(),
+        };
+        for name in names {
+            let there = view.object(&ObjectKey::new(NODES, "", &name)).is_some();
+            if there && !self.nodes.contains_key(&name) {
+                self.adoption.candidates.insert(name);
+            } else if !there && self.is_fake(&name) {
+                self.dismiss(&name);
+            }
+        }
+    }
+
+    pub(super) fn dismiss(&mut self, name: &str) {
+        let Some(node) = self.nodes.remove(name) else { return };
+        self.feed.remove(name);
+        self.timers.remove(&node.name);
+        self.out.push((node.name, NodeSetOutput::Left(node.addresses)));
+    }
+
+    /// Whether the event is about a pod that waits for room. A listing adds none, because an agent ends the pods that it lacks.
+    pub(super) fn holds_back(&mut self, node: &str, event: &WatchEvent, is_listing: bool) -> bool {
+        let Some(pod) = pod_of(event).filter(|_| self.is_fake(node)) else { return false };
+        let adoption = &mut self.adoption;
+        if matches!(event, WatchEvent::Added(_)) && !is_listing {
+            if adoption.has_room() && adoption.held.is_empty() {
+                adoption.starts += 1;
+            } else if adoption.held.insert(pod.clone()) {
+                adoption.held_order.push_back(pod.clone());
+            }
+        }
+        adoption.held.contains(pod)
+    }
+
+    /// Starts one waiting fake node and then waiting pods, while there is room. The feed must be at `view`.
+    pub(super) fn start_waiting(&mut self, view: &View) {
+        while self.adoption.has_room() {
+            let Some(name) = self.adoption.candidates.pop_first() else { break };
+            let node = view.object(&ObjectKey::new(NODES, "", &name)).filter(|_| !self.nodes.contains_key(&name));
+            if let Some(config) = node.and_then(|node| fake_config(node)) {
+                self.adopt(config, view);
+                break;
+            }
+        }
+        while self.adoption.has_room() {
+            let Some(key) = self.adoption.held_order.pop_front() else { break };
+            let waits = self.adoption.held.remove(&key);
+            let Some(pod) = view.object(&key) else { continue };
+            let node = pod.attribute("spec.nodeName");
+            if waits && self.is_fake(node) {
+                self.adoption.starts += 1;
+                self.tell(node, WatchEvent::Added(Arc::clone(pod)), view);
+            }
+        }
+    }
+
+    /// Gives a fake node its agent, which takes over the pods that ran under an earlier leader.
+    fn adopt(&mut self, config: NodeConfig, view: &View) {
+        let mut fake = FakeNode::scripted(&self.adoption.scripts);
+        let listed = self.feed.add_fake(view, &config.name);
+        for event in &listed {
+            if let (Some(key), WatchEvent::Added(pod)) = (pod_of(event), event) {
+                fake.resume(pod, &config, self.now);
+                self.adoption.held.remove(key);
+                self.adoption.starts += 1;
+            }
+        }
+        let agent = NodeAgent::new(config, None, self.rng.fork());
+        let name = self.join(agent, Some(fake));
+        self.step_agent(&name, Input::Listing);
+        for event in listed {
+            self.tell(&name, event, view);
+        }
+        self.step_agent(&name, Input::Synced);
+        // An agent that still lacks the list of containers at its first report would call its Node not Ready.
+        self.tell_due(&name);
+    }
+
+    /// Keeps waiting fake nodes alive: a new leader may need longer than the nodes' grace to take over all their pods.
+    pub(super) fn keep_waiting_alive(&mut self, view: &View) {
+        let Adoption { candidates, next_heartbeat, .. } = &mut self.adoption;
+        if !candidates.is_empty() && self.now.mono < *next_heartbeat {
+            return;
+        }
+        *next_heartbeat = self.now.mono + self.heartbeat_interval;
+        let is_fake =
+            |name: &&Arc<str>| view.object(&ObjectKey::new(NODES, "", name)).is_some_and(|node| is_marked_fake(node));
+        self.out
+            .extend(candidates.iter().filter(is_fake).map(|name| (Arc::clone(name), NodeSetOutput::Heartbeat(None))));
+    }
+}
+
+/// Whether a fake node must fall silent, so that a test can let it die. In `view` the annotation may be back already.
+pub(super) fn has_lost_mark(node: &Object, view: &View) -> bool {
+    !is_marked_fake(node) && view.object(node.key()).is_none_or(|latest| !is_marked_fake(latest))
+}
+
+/// The key of the event's object, if that is a pod.
+fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
+    let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = event else {
+        return None;
+    };
+    let key = object.key();
+    (key.resource == PODS).then_some(key)
+}
+
+fn is_marked_fake(node: &Object) -> bool {
+    const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
+}
+
+/// The configuration of a Node that is marked as fake; `None` for any other.
+fn fake_config(node: &Object) -> Option<NodeConfig> {
+    if !is_marked_fake(node) {
+        return None;
+    }
+    let value = node.value(None);
+    // A fake node can claim every feature.
+    let mut config = NodeConfig::new(&*node.key().name).fake();
+    config.steady_containers = true;
+    config.checkpoints = false;
+    let amount = |name: &str| value["status"]["capacity"][name].as_str().and_then(|text| text.parse::<Quantity>().ok());
+    let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
+    config.capacity = Capacity {
+        cpu_millis: amount("cpu").map_or(FAKE_CAPACITY.cpu_millis, |cpu| unsigned(cpu.millis())),
+        memory: amount("memory").map_or(FAKE_CAPACITY.memory, |memory| unsigned(memory.units())),
+        pods: amount("pods").map_or(FAKE_CAPACITY.pods, |pods| u32::try_from(pods.units()).unwrap_or(0)),
+    };
+    let capacity = value["status"]["capacity"].as_object().into_iter().flatten();
+    let extended = capacity.filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory" | "pods"));
+    config.extended = BTreeMap::from([(FAKE_STORAGE.0.to_owned(), FAKE_STORAGE.1)]);
+    config.extended.extend(extended.filter_map(|(name, _)| Some((name.clone(), unsigned(amount(name)?.units())))));
+    let range = value["spec"]["podCIDR"].as_str().and_then(|text| text.split_once('/'));
+    if let Some((network, prefix)) = range
+        && let (Ok(network), Ok(prefix)) = (network.parse(), prefix.parse())
+    {
+        config.pod_range = (network, prefix);
+    }
+    Some(config)
+}
