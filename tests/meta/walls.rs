@@ -53,7 +53,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-cli", &["coracle", "disk"]),
     ("coracle-controllers", &["api", "base", "store"]),
     ("coracle-disk", &["base", "raft"]),
-    ("coracle-engine", &["api", "apiserver", "base", "controllers", "raft", "scheduler", "store"]),
+    ("coracle-engine", &["api", "apiserver", "base", "controllers", "node", "raft", "runtime", "scheduler", "store"]),
     ("coracle-images", &["base", "disk", "runtime"]),
     ("coracle-key-value", &["api", "apiserver", "runtime", "store"]),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
@@ -123,6 +123,73 @@ const IO: &[&str] = &[
     "wasmtime",
     "wasmtime-wasi",
 ];
+
+/// The two drivers, and the machines that each must step. So the simulator tests the decisions that ship.
+const DRIVERS: [&str; 2] = ["crates/coracle/src/", "crates/sim/src/"];
+const SHARED_MACHINES: &[&str] = &["ControlPlane", "InboxOrder", "NodeSet", "RequestHandler"];
+
+/// The items that only the shared machines may use. A driver needs them only for a decision of its own.
+const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
+    ("RequestHandler", &["RequestMachine", "Resume::", "Proposed::"]),
+    (
+        "Proposal",
+        &[
+            "ProposalOutcome::NotLeader",
+            "ProposalOutcome::Busy",
+            "ProposalOutcome::DiskFull",
+            "ProposalOutcome::Unknown",
+        ],
+    ),
+    ("NodeSet", &["NodeFeed", "Input::Listing", "Input::Synced", "Input::Watch", "EventRecorder", "EventWrite"]),
+];
+
+/// The lines of a driver without its comments and tests, each with its position.
+fn code_of(driver: &str) -> Vec<(String, String)> {
+    let mut lines = Vec::new();
+    for path in crate::tidy::files("rs").iter().filter(|path| path.starts_with(driver) && !path.ends_with("tests.rs")) {
+        let text = crate::tidy::read(path);
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().lines().zip(1..);
+        let code = code.filter(|(line, _)| !line.trim_start().starts_with("//"));
+        lines.extend(code.map(|(line, number)| (format!("{path}:{number}"), line.to_owned())));
+    }
+    lines
+}
+
+/// Whether a line has an item as a whole word. An item that ends in `::` stands for all its variants.
+fn names(line: &str, word: &str) -> bool {
+    line.match_indices(word).any(|(at, _)| {
+        let ends = word.ends_with("::") || !line[at + word.len()..].starts_with(char::is_alphanumeric);
+        ends && !line[..at].ends_with(char::is_alphanumeric)
+    })
+}
+
+#[test]
+fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
+    for driver in DRIVERS {
+        let code = code_of(driver);
+        for machine in SHARED_MACHINES {
+            let makes = |line: &str| {
+                ["new", "start", "default"].iter().any(|make| line.contains(&format!("{machine}::{make}(")))
+            };
+            assert!(code.iter().any(|(_, line)| makes(line)), "{driver} makes no {machine}");
+        }
+        for (machine, words) in ONLY_FOR_MACHINES {
+            for (position, line) in &code {
+                let named = words.iter().find(|word| names(line, word));
+                assert_eq!(named, None, "{position} decides what {machine} decides for both drivers");
+            }
+        }
+    }
+}
+
+/// After a rename the test above would look for words that nobody can use.
+#[test]
+fn the_shared_machines_use_every_item_that_drivers_must_not() {
+    let code = code_of("crates/engine/src/");
+    for word in ONLY_FOR_MACHINES.iter().flat_map(|(_, words)| *words) {
+        assert!(code.iter().any(|(_, line)| names(line, word)), "no machine uses {word}");
+    }
+}
 
 #[test]
 fn every_crate_knows_only_those_that_the_architecture_lets_it_know() {

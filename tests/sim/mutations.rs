@@ -8,13 +8,14 @@ use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
 /// Every fault with the first seed that shows it.
-const CAUGHT: [(Mutation, u64); 13] = [
+const CAUGHT: [(Mutation, u64); 14] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::WordBeforeFsync, 15),
     (Mutation::AnswerBeforeCommit, 1),
     (Mutation::AppliedTwice, 2),
     (Mutation::StaleRead, 1),
     (Mutation::ServedTooEarly, 1),
+    (Mutation::EmptyStoreRead, 1),
     (Mutation::LostWatchEvent, 1),
     (Mutation::RevisionReused, 6),
     (Mutation::ForwardedTwice, 7),

@@ -190,7 +190,7 @@ impl NodeSet {
             }
             NodeSetInput::Agent(node, input) if self.nodes.contains_key(&node) => self.step_agent(&node, input),
             NodeSetInput::Agent(node, input @ Input::Runtime(_)) if self.early.len() < EARLY_MAX => {
-                self.early.push((node, input))
+                self.early.push((node, input));
             }
             NodeSetInput::Agent(node, _) => tracing::debug!(%node, "an input for an unknown node is dropped"),
             NodeSetInput::Answer(node, NodeRequest(Requester::Agent(id)), response) => {

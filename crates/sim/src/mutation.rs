@@ -20,6 +20,8 @@ pub enum Mutation {
     StaleRead,
     /// A member that was started answers before it has everything that was acknowledged.
     ServedTooEarly,
+    /// A restarting sole member skips the read barrier while it replays its log, and answers from its empty view.
+    EmptyStoreRead,
     /// An event of a watch gets lost now and then.
     LostWatchEvent,
     /// A cluster that was restored from a backup counts on from the backup's revision.
@@ -38,13 +40,14 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every one.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::SkippedFsync,
         Self::WordBeforeFsync,
         Self::AnswerBeforeCommit,
         Self::AppliedTwice,
         Self::StaleRead,
         Self::ServedTooEarly,
+        Self::EmptyStoreRead,
         Self::LostWatchEvent,
         Self::RevisionReused,
         Self::ForwardedTwice,

@@ -124,9 +124,10 @@ impl Event {
             Self::Brain { member, .. } | Self::Persisted { member, .. } | Self::Snapshot { member, .. } => {
                 Some(*member)
             }
-            Self::Look { member } | Self::Leave { member, .. } => Some(*member),
+            Self::Look { member }
+            | Self::Leave { member, .. }
+            | Self::Answer { to: node::Requester { host: node::Host::Member(member), .. }, .. } => Some(*member),
             Self::Peer { to, .. } | Self::State { to, .. } => Some(*to),
-            Self::Answer { to: node::Requester { host: node::Host::Member(member), .. }, .. } => Some(*member),
             _ => None,
         }
     }

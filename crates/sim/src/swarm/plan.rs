@@ -148,7 +148,7 @@ impl Plan {
     pub fn against(mutation: Mutation, seed: u64) -> Self {
         let mut plan = Self { mutation: Some(mutation), ..Self::basic(seed) };
         // Most mutations concern replication, which a single member lacks.
-        plan.members = plan.members.max(3);
+        plan.members = if mutation == Mutation::EmptyStoreRead { 1 } else { plan.members.max(3) };
         let shown_by = match mutation {
             Mutation::WordBeforeFsync => Some(Fault::LoseMajority),
             Mutation::VoteForgotten => Some(Fault::Flap),

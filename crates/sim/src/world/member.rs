@@ -71,6 +71,9 @@ impl Published for Member {
         let plane = self.plane.as_ref().expect("the member runs");
         match (plane.readiness(), self.mutation) {
             (Readiness::Starting, Some(Mutation::ServedTooEarly)) => Readiness::Current,
+            (Readiness::Starting, Some(Mutation::EmptyStoreRead)) if plane.membership().members() == [self.id] => {
+                Readiness::Alone
+            }
             (readiness, _) => readiness,
         }
     }
@@ -307,13 +310,13 @@ impl World {
         let Member { plane: Some(plane), wakeup, .. } = &mut self.members[m] else { return };
         let led = plane.is_leading();
         let outputs = plane.step(now, input);
+        let serves = plane.current_view().is_some() || self.settings.mutation == Some(Mutation::ServedTooEarly);
         let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
         for output in outputs {
             self.carry_out(m, output);
         }
-        if self.members[m].readiness() != Readiness::Starting && !std::mem::replace(&mut self.members[m].serving, true)
-        {
+        if serves && !std::mem::replace(&mut self.members[m].serving, true) {
             self.serve(m);
         }
         self.interrupt_without_quorum(m);

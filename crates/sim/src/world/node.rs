@@ -323,7 +323,7 @@ impl World {
         let (start, member, connected) = self.connection(host);
         match output {
             NodeSetOutput::Request(id, request) => {
-                self.send(Requester { host: host.clone(), start, node, id }, request)
+                self.send(Requester { host: host.clone(), start, node, id }, request);
             }
             NodeSetOutput::Runtime(command) => self.command(&node, &command),
             NodeSetOutput::Checkpoint(checkpoint) => {
