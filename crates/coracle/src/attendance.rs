@@ -10,7 +10,8 @@ use coracle_raft::MemberId;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::Cluster;
-use crate::process::Process;
+use crate::api_server::ApiServer;
+use crate::http::HttpServer;
 use crate::tls::ServerCertificate;
 
 /// The labels behind the column ROLES of `kubectl get nodes`: of a member that may vote, and of one that joined as a worker.
@@ -32,14 +33,14 @@ impl Cluster {
     ///
     /// A follower keeps no connection to a worker, and counts it as present.
     pub fn attendance(&self) -> Members {
-        self.process().attendance()
+        self.server().attendance()
     }
 }
 
-impl Process {
+impl ApiServer {
     /// The members that are not removed.
     pub(crate) fn member_records(&self) -> Vec<MemberRecord> {
-        let mut records = MemberRecord::all(&self.view());
+        let mut records = MemberRecord::all(&self.replica.view());
         if records.is_empty()
             && let Some(network) = self.peers.network()
         {
@@ -50,33 +51,38 @@ impl Process {
         records
     }
 
-    /// The label of the role of this member's node.
-    pub(crate) fn node_role(&self) -> &'static str {
-        let is_worker =
-            self.member_records().iter().any(|record| record.id == self.origin.id && record.wants == Wants::Worker);
+    /// The label of the role of a member's node.
+    pub(crate) fn node_role(&self, id: MemberId) -> &'static str {
+        let is_worker = self.member_records().iter().any(|record| record.id == id && record.wants == Wants::Worker);
         if is_worker { WORKER_ROLE } else { CONTROL_PLANE_ROLE }
     }
+}
 
+impl HttpServer {
     /// The members, by the state of this member's connections.
     pub(crate) fn attendance(&self) -> Members {
         let (own, (leader, voters)) = (self.origin.id, self.replica.leader_and_voters());
-        let mut records = self.member_records();
+        let mut records = self.api.member_records();
         if records.is_empty() {
             // A cluster that cannot grow keeps no list.
             let addresses =
-                Some(self.options.advertise.clone()).filter(|address| !address.is_empty()).into_iter().collect();
-            records.push(MemberRecord { name: self.data_plane.node.clone(), addresses, ..MemberRecord::voter(own) });
+                Some(self.api.options.advertise.clone()).filter(|address| !address.is_empty()).into_iter().collect();
+            records.push(MemberRecord {
+                name: self.api.data_plane.node.clone(),
+                addresses,
+                ..MemberRecord::voter(own)
+            });
         }
         let member = |MemberRecord { id, name, addresses, .. }| {
             let votes = voters.contains(&id);
             let role = match votes {
-                _ if self.peers.is_away(id) => Role::Away,
+                _ if self.api.peers.is_away(id) => Role::Away,
                 _ if leader == Some(id) => Role::Leader,
                 true => Role::Follower,
                 false => Role::Learner,
             };
-            let lost = self.peers.lost_at(id).filter(|_| role == Role::Away);
-            let away_since = lost.map(|lost| (self.now().wall - lost.elapsed()).rfc3339());
+            let lost = self.api.peers.lost_at(id).filter(|_| role == Role::Away);
+            let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
             Member { id: id.0, name, role, votes, address: addresses.into_iter().next(), version: None, away_since }
         };
         Members::new(own.0, records.into_iter().map(member).collect())
@@ -86,7 +92,7 @@ impl Process {
     pub(crate) async fn roll_call(&self) -> Members {
         let Members { own, items, .. } = self.attendance();
         let asked = items.into_iter().map(|member| async move {
-            match self.peers.report(MemberId(member.id)).await {
+            match self.api.peers.report(MemberId(member.id)).await {
                 Some(report) => Member { version: Some(report.version), ..member },
                 None if member.id == own => member,
                 None => Member { role: Role::Away, ..member },
@@ -106,14 +112,14 @@ impl Process {
         let certificates =
             ends.into_iter().filter_map(|(name, end)| Some(Certificate { name: name.into(), expires: end?.rfc3339() }));
         let data_dir = data_dir.as_ref().map(|directory| directory.display().to_string());
-        let view = self.view();
+        let view = self.replica.view();
         Machine {
             started: started.rfc3339(),
             data_dir,
             disk_free_bytes,
             disk_bytes,
             store_bytes: view.size(None) as u64,
-            store_quota_bytes: Some(store_quota::of(&self.options, &view)),
+            store_quota_bytes: Some(store_quota::of(&self.api.options, &view)),
             certificates: certificates.collect(),
         }
     }

@@ -7,7 +7,6 @@ mod inbox;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,10 +21,11 @@ use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark, Status
 use coracle_store::{Store, StoreOptions, Transaction, View};
 use tokio::sync::oneshot;
 
+use crate::api_server::ApiServer;
 use crate::clock::Clock;
 use crate::peers::{Peers, SentSnapshot};
-use crate::process::Process;
 use crate::replica::Publisher;
+use crate::supervisor::Supervisor;
 
 pub(crate) use inbox::{Inbox, Sender};
 
@@ -107,7 +107,8 @@ pub(crate) struct Brain {
     pub(crate) peers: Arc<Peers>,
     pub(crate) store: StoreOptions,
     /// Where requests of the control plane are carried out.
-    pub(crate) process: Arc<Process>,
+    pub(crate) api: Arc<ApiServer>,
+    pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) requests: tokio::runtime::Handle,
     /// The time of the last step, to notice when the clocks drift apart.
     pub(crate) last_step: Now,
@@ -188,7 +189,7 @@ impl Brain {
         tokio::select! {
             biased;
             message = self.inputs.recv() => message.map_or(Next::Stop, |message| Next::Message(Box::new(message))),
-            () = self.process.shutdown.cancelled() => Next::Stop,
+            () = self.api.replica.shutdown.cancelled() => Next::Stop,
             () = timer => Next::Timer,
         }
     }
@@ -218,11 +219,11 @@ impl Brain {
                 let _ = reply.send((self.plane.view().clone(), self.plane.applied()));
                 return;
             }
-            Message::Failed(why) => return self.process.fail(why),
+            Message::Failed(why) => return self.supervisor.fail(why),
             Message::Input(input) => input,
         };
         match &input {
-            Input::Heartbeat(node) => self.process.heartbeats.note(self.plane.view(), node, self.clock.now().wall),
+            Input::Heartbeat(node) => self.api.heartbeats.note(self.plane.view(), node, self.clock.now().wall),
             Input::Persisted(id) => self.send_until(*id),
             _ => {}
         }
@@ -261,7 +262,7 @@ impl Brain {
             self.peers.list(MemberRecord::all(self.plane.view()), group);
             self.waits.listed = Some((listed, group.clone()));
         }
-        self.publisher.publish(&self.process.replica, &self.plane);
+        self.publisher.publish(&self.api.replica, &self.plane);
     }
 
     fn carry_out(&mut self, output: Output) {
@@ -288,10 +289,10 @@ impl Brain {
                 }
             }
             Output::Prepare { id, term, request } => {
-                let process = Arc::clone(&self.process);
+                let api = Arc::clone(&self.api);
                 self.requests.spawn(async move {
-                    let response = process.respond_in_term(request, term).await;
-                    process.replica.brain.send(Input::Answered(id, response)).await;
+                    let response = api.respond_in_term(request, term).await;
+                    api.replica.brain.send(Input::Answered(id, response)).await;
                 });
             }
             Output::SaveSnapshot { index, term, view } => self.save_snapshot(index, term, view),
@@ -305,15 +306,14 @@ impl Brain {
             Output::Installed(mark) => tracing::info!(index = mark.index, "installed another member's snapshot"),
             Output::Leader(leader) => self.waits.diary.leader_changed(self.id, leader, self.last_step.mono),
             Output::Membership(membership) => tracing::info!(member = self.id.0, ?membership, "the members changed"),
-            Output::Outdated { cluster, own } => self.process.fail(format!(
+            Output::Outdated { cluster, own } => self.supervisor.fail(format!(
                 "the cluster is of feature level {cluster}, and this version of Coracle knows {own}: start the member with a newer one"
             )),
             Output::Removed => {
                 tracing::warn!(member = self.id.0, "this member was removed from the cluster, and stops");
-                self.process.removed.store(true, Ordering::Relaxed);
-                self.process.shutdown.cancel();
+                self.supervisor.leave();
                 if self.peers.network().is_some() {
-                    self.process.program.shutdown.cancel();
+                    self.supervisor.stop_process();
                 }
             }
             other => tracing::error!(?other, "an output that this driver does not know"),
@@ -358,7 +358,7 @@ impl Brain {
         match &self.disk {
             Disk::File(wal) => wal.save(Saving { index, term, state: Box::new(move || view.snapshot()) }),
             Disk::Memory(disk) => {
-                let (disk, brain) = (Arc::clone(disk), self.process.replica.brain.clone());
+                let (disk, brain) = (Arc::clone(disk), self.api.replica.brain.clone());
                 self.requests.spawn(async move {
                     let encoded = tokio::task::spawn_blocking(move || disk.save(index, view.snapshot().into())).await;
                     if encoded.is_ok() {
@@ -378,7 +378,7 @@ impl Brain {
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (from, peers, brain) = (self.id, Arc::clone(&self.peers), self.process.replica.brain.clone());
+        let (from, peers, brain) = (self.id, Arc::clone(&self.peers), self.api.replica.brain.clone());
         self.requests.spawn(async move {
             let state = tokio::task::spawn_blocking(move || source.read(mark.index)).await.ok().flatten();
             let sent = if let Some(state) = state {
@@ -399,7 +399,7 @@ impl Brain {
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (options, brain) = (self.store.clone(), self.process.replica.brain.clone());
+        let (options, brain) = (self.store.clone(), self.api.replica.brain.clone());
         self.requests.spawn(async move {
             let read = tokio::task::spawn_blocking(move || {
                 let store = Store::restore(options, &state).map_err(|error| error.to_string())?;
@@ -467,20 +467,20 @@ mod tests {
             let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"large": "x".repeat(600_000)}});
             cluster.apply(&map.to_string()).await.unwrap();
         }
-        assert!(cluster.process().replica.status().await.unwrap().first > 1);
+        assert!(cluster.server().replica.status().await.unwrap().first > 1);
         cluster.shutdown().await;
     }
 
     #[tokio::test]
     async fn a_member_acknowledges_a_snapshot_only_after_it_has_decoded_the_state() {
         let cluster = crate::Cluster::builder().nodes(0).members(3).start().await.unwrap();
-        let process = cluster.process();
-        let sound = Bytes::from(process.view().snapshot());
+        let api = &cluster.server().api;
+        let sound = Bytes::from(api.replica.view().snapshot());
         for (state, decodes) in [(Bytes::from_static(b"damaged"), false), (sound, true)] {
             // Raft ignores this snapshot message, because all its fields are zero.
             let message = coracle_raft::Message::decode(&[[2, 7].as_slice(), [0; 15].as_slice()].concat()).unwrap();
             let snapshot = SentSnapshot { from: MemberId(1), message, mark: SnapshotMark { index: 1, term: 1 }, state };
-            assert_eq!(process.peers.send_snapshot(MemberId(2), snapshot).await, decodes);
+            assert_eq!(api.peers.send_snapshot(MemberId(2), snapshot).await, decodes);
         }
         cluster.shutdown().await;
     }

@@ -22,8 +22,9 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::member::{Member, Site};
-use crate::process::{Order, Process};
+use crate::http::HttpServer;
+use crate::member::{Member, Process};
+use crate::supervisor::Order;
 use crate::{ClusterBuilder, Error, ErrorKind, data_plane, presence, start};
 
 /// How long a member that starts again may take to hear of a leader and to catch up.
@@ -40,14 +41,14 @@ pub type ClusterResult<T> = Result<T, Error>;
 
 /// A running cluster. Dropping it stops it without waiting; [`Self::shutdown`] waits until everything is written.
 pub struct Cluster {
-    site: Arc<Site>,
+    process: Arc<Process>,
     members: RwLock<BTreeMap<MemberId, Member>>,
     /// Killed and stopped members that may still be flushing their logs or removing their containers.
     ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
     /// Where the DNS is served.
     dns_address: Mutex<Option<SocketAddr>>,
     /// The member that was asked last: it answers, if only that it stops, when none runs.
-    last: Mutex<Arc<Process>>,
+    last: Mutex<Arc<HttpServer>>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -62,35 +63,35 @@ impl Cluster {
         ClusterBuilder::default()
     }
 
-    pub(crate) fn new(site: Arc<Site>, members: BTreeMap<MemberId, Member>) -> Self {
-        let first = members.values().next().map(|member| Arc::clone(&member.process));
+    pub(crate) fn new(process: Arc<Process>, members: BTreeMap<MemberId, Member>) -> Self {
+        let first = members.values().next().map(|member| Arc::clone(&member.server));
         let last = Mutex::new(first.expect("a cluster has a member"));
-        Self { site, members: RwLock::new(members), ending: Mutex::default(), dns_address: Mutex::default(), last }
+        Self { process, members: RwLock::new(members), ending: Mutex::default(), dns_address: Mutex::default(), last }
     }
 
     /// The first member that runs.
-    pub(crate) fn process(&self) -> Arc<Process> {
+    pub(crate) fn server(&self) -> Arc<HttpServer> {
         let mut last = self.last.lock().expect(UNBROKEN);
         if let Some(member) = self.members.read().expect(UNBROKEN).values().next() {
-            *last = Arc::clone(&member.process);
+            *last = Arc::clone(&member.server);
         }
         Arc::clone(&last)
     }
 
     /// Puts the members of a new cluster into its list.
     pub(crate) async fn list_members(&self) -> ClusterResult<()> {
-        let network = self.site.peers.network();
-        if self.site.is_single() && network.is_none() {
+        let network = self.process.peers.network();
+        if self.process.is_single() && network.is_none() {
             return Ok(());
         }
-        for id in self.site.members() {
-            let process = self.process();
-            let view = process.view();
-            let address = self.site.addresses.read().expect(UNBROKEN).get(&id).copied();
+        for id in self.process.members() {
+            let server = self.server();
+            let view = server.replica.view();
+            let address = self.process.addresses.read().expect(UNBROKEN).get(&id).copied();
             let found = MemberRecord::find(&view, id);
             let mut record = MemberRecord {
                 id,
-                name: self.site.name_of(id),
+                name: self.process.name_of(id),
                 addresses: match (network, address) {
                     (Some(_), Some(address)) => presence::told_of(address),
                     (_, address) => address.iter().map(ToString::to_string).collect(),
@@ -110,7 +111,7 @@ impl Cluster {
             };
             if let Some(transaction) = transaction {
                 // An earlier start may have added the record already.
-                process.replica.propose(transaction).await.map(drop)?;
+                server.replica.propose(transaction).await.map(drop)?;
             }
         }
         Ok(())
@@ -131,13 +132,19 @@ impl Cluster {
     }
 
     async fn start_rest(&self, member: &mut Member, listener: Option<(TcpListener, SocketAddr)>) -> ClusterResult<()> {
-        start::node::start(&self.site, member).await?;
+        start::node::start(&self.process, member).await?;
         if let Some((listener, address)) = listener {
-            member.serve(&self.site, listener, address)?;
+            member.serve(&self.process, listener, address)?;
         }
-        member.spawn("the sweeps of aggregated servers", crate::extensions::sweeps::run(Arc::clone(&member.process)));
-        member.spawn("the checks of APIServices", crate::extensions::availability::check(Arc::clone(&member.process)));
-        if let Some(own) = data_plane::start(&self.site, member).await? {
+        member.spawn(
+            "the sweeps of aggregated servers",
+            crate::extensions::sweeps::run(Arc::clone(&member.api), member.reconciler()),
+        );
+        member.spawn(
+            "the checks of APIServices",
+            crate::extensions::availability::check(Arc::clone(&member.api), member.reconciler()),
+        );
+        if let Some(own) = data_plane::start(&self.process, member).await? {
             *self.dns_address.lock().expect(UNBROKEN) = Some(own);
         }
         Ok(())
@@ -145,17 +152,17 @@ impl Cluster {
 
     /// Whether the cluster has removed this process's member.
     pub fn was_removed(&self) -> bool {
-        self.process().removed.load(std::sync::atomic::Ordering::Relaxed)
+        self.server().supervisor.removed.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Whether other machines can join: the cluster keeps its state, listens, and has one member in this process.
     pub fn can_grow(&self) -> bool {
-        self.site.peers.network().is_some()
+        self.process.peers.network().is_some()
     }
 
     /// The ids of this process's members, including stopped ones.
     pub fn members(&self) -> Vec<u64> {
-        self.site.members().map(|id| id.0).collect()
+        self.process.members().map(|id| id.0).collect()
     }
 
     /// One member of the cluster, by its id; 1 is the first.
@@ -166,7 +173,7 @@ impl Cluster {
     #[track_caller]
     pub fn member(&self, id: u64) -> ClusterMember<'_> {
         let id = MemberId(id);
-        assert!(self.site.members().any(|member| member == id), "the cluster has no member {}", id.0);
+        assert!(self.process.members().any(|member| member == id), "the cluster has no member {}", id.0);
         ClusterMember { cluster: self, id }
     }
 
@@ -180,7 +187,7 @@ impl Cluster {
     }
 
     async fn until(&self, timeout: Duration, what: &str, reached: impl FnMut(&View) -> bool) -> ClusterResult<()> {
-        let mut views = self.process().views.clone();
+        let mut views = self.server().replica.views.clone();
         match tokio::time::timeout(timeout, views.wait_for(reached)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) if self.was_removed() => Err(Error::new(ErrorKind::Stopped, self.advice_for_removed())),
@@ -191,12 +198,12 @@ impl Cluster {
 
     /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew, and which claims that destroys.
     pub fn advice_for_removed(&self) -> String {
-        crate::claims::advice_for_removed(self.site.settings.data_dir.as_deref())
+        crate::claims::advice_for_removed(self.process.settings.data_dir.as_deref())
     }
 
     /// The API server's HTTPS address; `None` without [`ClusterBuilder::listen`].
     pub fn address(&self) -> Option<SocketAddr> {
-        let addresses = self.site.addresses.read().expect(UNBROKEN);
+        let addresses = self.process.addresses.read().expect(UNBROKEN);
         let running = self.members.read().expect(UNBROKEN);
         running.keys().find_map(|id| addresses.get(id)).or_else(|| addresses.values().next()).copied()
     }
@@ -209,24 +216,24 @@ impl Cluster {
     /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None` if nothing prevents it.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
-        return self.site.privileged.missing();
+        return self.process.privileged.missing();
         #[cfg(not(target_os = "linux"))]
         return Some("routes from this machine and its containers to Services and pods need Linux".into());
     }
 
     /// The bearer token of the user `admin`.
     pub fn token(&self) -> &str {
-        &self.site.identity.token
+        &self.process.identity.token
     }
 
     /// The certificate of the cluster's authority, PEM.
     pub fn ca_certificate(&self) -> &str {
-        &self.site.identity.authority.certificate
+        &self.process.identity.authority.certificate
     }
 
     /// The cluster's wall time, which the timestamps of objects use. Under [`crate::ClusterClock::Virtual`] it differs from the machine's.
     pub fn now(&self) -> SystemTime {
-        let since = self.site.clock.now().wall.saturating_since(Timestamp::EPOCH);
+        let since = self.process.clock.now().wall.saturating_since(Timestamp::EPOCH);
         SystemTime::UNIX_EPOCH + since
     }
 
@@ -235,7 +242,7 @@ impl Cluster {
         if request.user == UserInfo::default() {
             request.user = UserInfo::admin("admin");
         }
-        self.process().respond(request).await
+        self.server().api.respond(request).await
     }
 
     /// Applies every object of a YAML or JSON text, in order, as `kubectl apply --server-side` does, with the field manager
@@ -251,14 +258,14 @@ impl Cluster {
             .map_err(|source| Error::new(ErrorKind::Invalid, source.to_string()))?;
         let mut applied = Vec::new();
         for document in documents {
-            let path = path_in(&self.process().view().registry(), &document)?;
+            let path = path_in(&self.server().replica.view().registry(), &document)?;
             let request = Request::new(Method::Patch, path, UserInfo::admin("admin"))
                 .query("fieldManager", "coracle")
                 .query("force", "true")
                 .query("fieldValidation", "Strict")
                 .content_type("application/apply-patch+yaml")
                 .json(document);
-            let response = self.process().respond(request).await;
+            let response = self.server().api.respond(request).await;
             if let Some(status) = response.failure() {
                 return Err(Error::api(&status));
             }
@@ -298,7 +305,7 @@ impl Cluster {
             [namespace, kind, name] => (*namespace, *kind, *name),
             _ => return Err(Error::new(ErrorKind::Invalid, format!("{object:?} is not KIND/NAME"))),
         };
-        let registry = self.process().view().registry();
+        let registry = self.server().replica.view().registry();
         let resource = registry.by_name(kind).ok_or_else(|| {
             Error::new(ErrorKind::Invalid, format!("the server doesn't have a resource type {kind:?}"))
         })?;
@@ -307,7 +314,7 @@ impl Cluster {
         let met = |view: &View| view.object(&key).is_some_and(|object| is_met(&object.value(None), condition));
         self.until(timeout, &format!("{object} is not {condition}"), met).await.map_err(|error| match error.kind() {
             ErrorKind::Timeout => {
-                Error::new(ErrorKind::Timeout, format!("{error}{}", diagnosis::of(&self.process().view(), &key)))
+                Error::new(ErrorKind::Timeout, format!("{error}{}", diagnosis::of(&self.server().replica.view(), &key)))
             }
             _ => error,
         })
@@ -319,7 +326,7 @@ impl Cluster {
     ///
     /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that runs WebAssembly.
     pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
-        self.site.images.import(name, bytes).map(|_| ()).map_err(|status| Error::api(&status))
+        self.process.images.import(name, bytes).map(|_| ()).map_err(|status| Error::api(&status))
     }
 
     /// Saves every acknowledged write into a new file that only this user may read. [`crate::restore_backup`] restores it on any
@@ -329,7 +336,7 @@ impl Cluster {
     ///
     /// When the file exists or cannot be written, an in-memory cluster gets no passphrase, or the cluster has no leader.
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
-        let pieces = self.process().save(passphrase.map(str::to_owned)).await.map_err(|status| Error::api(&status))?;
+        let pieces = self.server().save(passphrase.map(str::to_owned)).await.map_err(|status| Error::api(&status))?;
         let path = file.to_owned();
         let written = tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, pieces));
         let written = written.await;
@@ -341,24 +348,24 @@ impl Cluster {
     /// A `kube::Client` that talks to the cluster without a socket, as the user `admin`.
     #[cfg(feature = "client")]
     pub fn client(&self) -> kube::Client {
-        client_of(self.process())
+        client_of(self.server())
     }
 
     /// Why a member of this process failed, if one did: a disk error or unreadable data. That member has stopped, and a one-member cluster
     /// with it.
     pub fn failure(&self) -> Option<&str> {
-        self.site.failure.get().map(String::as_str)
+        self.process.failure.get().map(String::as_str)
     }
 
     /// Waits until a client stops the cluster, or the cluster fails ([`Self::failure`]).
     pub async fn stopped(&self) {
-        self.site.shutdown.cancelled().await;
+        self.process.shutdown.cancelled().await;
     }
 
     /// Stops and starts members when clients ask (`coracle members stop`), and never returns. The cluster refuses such requests unless a task runs
     /// this function.
     pub async fn take_orders(&self) {
-        let mut orders = self.site.orders.1.lock().await;
+        let mut orders = self.process.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
             let (id, done) = match order {
                 Order::Stop(id) => {
@@ -377,13 +384,13 @@ impl Cluster {
     ///
     /// A node removes its containers first. After 75 seconds the shutdown logs a warning and continues.
     pub async fn shutdown(self) {
-        let single = self.members.read().expect(UNBROKEN).values().next().map(|member| Arc::clone(&member.process));
-        if let Some(process) = single.filter(|_| self.site.is_single()) {
-            process.replica.hand_over().await;
+        let single = self.members.read().expect(UNBROKEN).values().next().map(|member| Arc::clone(&member.server));
+        if let Some(server) = single.filter(|_| self.process.is_single()) {
+            server.replica.hand_over().await;
         }
-        self.site.shutdown.cancel();
+        self.process.shutdown.cancel();
         let members = std::mem::take(&mut *self.members.write().expect(UNBROKEN));
-        let stopping = members.into_values().map(|member| member.stop(&self.site));
+        let stopping = members.into_values().map(|member| member.stop(&self.process));
         futures_util::future::join_all(stopping).await;
         let ending = std::mem::take(&mut *self.ending.lock().expect(UNBROKEN));
         futures_util::future::join_all(ending.into_values()).await;
@@ -392,15 +399,15 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.site.shutdown.cancel();
+        self.process.shutdown.cancel();
     }
 }
 
 #[cfg(feature = "client")]
-fn client_of(process: Arc<Process>) -> kube::Client {
+fn client_of(server: Arc<HttpServer>) -> kube::Client {
     use tower::ServiceExt as _;
     let trusted = crate::http::Trusted(UserInfo::admin("admin"));
-    let router = crate::http::router(process);
+    let router = crate::http::router(server);
     let service = router.map_request(move |request: ::http::Request<kube::client::Body>| {
         let mut request = request.map(axum::body::Body::new);
         request.extensions_mut().insert(trusted.clone());
@@ -437,25 +444,25 @@ impl std::fmt::Debug for ClusterMember<'_> {
 }
 
 impl ClusterMember<'_> {
-    fn process(&self) -> ClusterResult<Arc<Process>> {
+    fn server(&self) -> ClusterResult<Arc<HttpServer>> {
         let members = self.cluster.members.read().expect(UNBROKEN);
         let stopped = || Error::new(ErrorKind::Stopped, format!("member {} is not running", self.id.0));
-        members.get(&self.id).map(|member| Arc::clone(&member.process)).ok_or_else(stopped)
+        members.get(&self.id).map(|member| Arc::clone(&member.server)).ok_or_else(stopped)
     }
 
     /// Whether the member is running.
     pub fn is_running(&self) -> bool {
-        self.process().is_ok()
+        self.server().is_ok()
     }
 
     /// Whether the member is the leader.
     pub fn is_leader(&self) -> bool {
-        self.process().is_ok_and(|process| *process.replica.leads.borrow())
+        self.server().is_ok_and(|server| *server.replica.leads.borrow())
     }
 
     /// The member's HTTPS address; `None` if the cluster does not listen.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.cluster.site.addresses.read().expect(UNBROKEN).get(&self.id).copied()
+        self.cluster.process.addresses.read().expect(UNBROKEN).get(&self.id).copied()
     }
 
     /// A `kube::Client` of this member, without a socket, as the user `admin`.
@@ -465,7 +472,7 @@ impl ClusterMember<'_> {
     /// When the member is not running.
     #[cfg(feature = "client")]
     pub fn client(&self) -> ClusterResult<kube::Client> {
-        Ok(client_of(self.process()?))
+        Ok(client_of(self.server()?))
     }
 
     /// Makes a request to this member as the user `admin` and waits for its whole answer.
@@ -477,7 +484,7 @@ impl ClusterMember<'_> {
         if request.user == UserInfo::default() {
             request.user = UserInfo::admin("admin");
         }
-        Ok(self.process()?.respond(request).await)
+        Ok(self.server()?.api.respond(request).await)
     }
 
     /// The member's Raft status.
@@ -487,7 +494,7 @@ impl ClusterMember<'_> {
     /// When the member is not running.
     pub async fn status(&self) -> ClusterResult<MemberStatus> {
         let stopped = || Error::new(ErrorKind::Stopped, format!("member {} is not running", self.id.0));
-        let status = self.process()?.replica.status().await.ok_or_else(stopped)?;
+        let status = self.server()?.replica.status().await.ok_or_else(stopped)?;
         Ok(MemberStatus {
             role: format!("{:?}", status.role).to_lowercase(),
             term: status.term,
@@ -502,9 +509,9 @@ impl ClusterMember<'_> {
     ///
     /// When the member is not running, or is not the leader after ten seconds. It may lag too far, or have no vote.
     pub async fn lead(&self) -> ClusterResult<()> {
-        let process = self.process()?;
-        process.replica.brain.send(Input::TransferLead(self.id)).await;
-        let mut leads = process.replica.leads.clone();
+        let server = self.server()?;
+        server.replica.brain.send(Input::TransferLead(self.id)).await;
+        let mut leads = server.replica.leads.clone();
         let led = tokio::time::timeout(LEAD_WAIT, leads.wait_for(|leads| *leads)).await;
         match led {
             Ok(Ok(_)) => Ok(()),
@@ -523,10 +530,10 @@ impl ClusterMember<'_> {
         let (running, ended) = oneshot::channel();
         let member = self.cluster.members.write().expect(UNBROKEN).remove(&self.id);
         if let Some(member) = member {
-            member.cut(&self.cluster.site);
-            let site = Arc::clone(&self.cluster.site);
+            member.cut(&self.cluster.process);
+            let process = Arc::clone(&self.cluster.process);
             let ending = tokio::spawn(async move {
-                member.stop(&site).await;
+                member.stop(&process).await;
                 drop(running);
             });
             self.cluster.ending.lock().expect(UNBROKEN).insert(self.id, ending);
@@ -536,8 +543,8 @@ impl ClusterMember<'_> {
 
     /// Stops the member and waits until everything is written. A leader first transfers its leadership if it can. Does nothing to a stopped member.
     pub async fn stop(&self) {
-        if let Ok(process) = self.process() {
-            process.replica.hand_over().await;
+        if let Ok(server) = self.server() {
+            server.replica.hand_over().await;
         }
         let _ = self.end().await;
     }
@@ -561,8 +568,8 @@ impl ClusterMember<'_> {
             Some(address) => Some((crate::http::listen::bind(address).await?, address)),
             None => None,
         };
-        let member = Member::begin(&cluster.site, id, self.address())?;
-        let mut views = member.process.views.clone();
+        let member = Member::begin(&cluster.process, id, self.address())?;
+        let mut views = member.server.replica.views.clone();
         cluster.members.write().expect(UNBROKEN).insert(id, member);
         // The view comes with a lock, which would stop the brain for the rest of the start.
         let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
@@ -693,12 +700,12 @@ mod tests {
     async fn with_a_slow_runtime(builder: ClusterBuilder) -> (Cluster, Arc<Slow>) {
         let cluster = builder.nodes(0).start().await.unwrap();
         let news =
-            start::node::start_loop(&cluster.site, cluster.members.write().unwrap().values_mut().next().unwrap());
+            start::node::start_loop(&cluster.process, cluster.members.write().unwrap().values_mut().next().unwrap());
         let slow = Arc::new(Slow::default());
-        let agent = NodeAgent::new(NodeConfig::new("slow"), None, cluster.process().fork_rng());
+        let agent = NodeAgent::new(NodeConfig::new("slow"), None, cluster.server().api.fork_rng());
         let joining = Joining { agent, runtime: slow.clone(), keeper: None };
         news.send(News::Join(Box::new(joining))).unwrap();
-        while cluster.site.nodes.runtime("slow").is_none() {
+        while cluster.process.nodes.runtime("slow").is_none() {
             tokio::task::yield_now().await;
         }
         (cluster, slow)
@@ -723,7 +730,7 @@ mod tests {
     async fn a_data_directory_is_in_use_until_the_node_has_removed_its_containers() {
         let directory = tempfile::tempdir().unwrap();
         let (cluster, _) = with_a_slow_runtime(Cluster::builder().data_dir(directory.path())).await;
-        let mut views = cluster.process().views.clone();
+        let mut views = cluster.server().replica.views.clone();
         drop(cluster);
         // The brain ends after it has closed the log.
         while views.changed().await.is_ok() {}

@@ -13,11 +13,11 @@ use coracle_network::{Api, Pods, Range, Responding};
 use coracle_runtime::{Connecting, Runtime};
 
 use crate::Error;
+use crate::api_server::ApiServer;
 use crate::clock::Clock;
-use crate::member::{Member, Site};
+use crate::member::{Member, Process};
 use crate::node::Nodes;
 use crate::peers::Peers;
-use crate::process::Process;
 use crate::replica::stopping;
 
 mod edge;
@@ -57,15 +57,15 @@ impl Pods for Ways {
     }
 }
 
-/// The API server of a member. It knows the process weakly: the process knows the data plane.
+/// The API server of a member. The reference is weak, because the API server has the data plane.
 #[derive(Debug)]
-pub(crate) struct ApiServer {
-    pub(crate) process: Weak<Process>,
+pub(crate) struct WeakApi {
+    pub(crate) api: Weak<ApiServer>,
     pub(crate) clock: Clock,
     pub(crate) rng: Arc<Mutex<Rng>>,
 }
 
-impl Api for ApiServer {
+impl Api for WeakApi {
     fn now(&self) -> Now {
         self.clock.now()
     }
@@ -75,15 +75,15 @@ impl Api for ApiServer {
     }
 
     fn member_addresses(&self) -> Vec<SocketAddr> {
-        let records = self.process.upgrade().map(|process| process.member_records()).unwrap_or_default();
+        let records = self.api.upgrade().map(|api| api.member_records()).unwrap_or_default();
         records.iter().flat_map(|record| &record.addresses).filter_map(|address| address.parse().ok()).collect()
     }
 
     fn respond(&self, request: Request) -> Responding {
-        let process = self.process.upgrade();
+        let api = self.api.upgrade();
         Box::pin(async move {
-            match process {
-                Some(process) => process.respond(request).await,
+            match api {
+                Some(api) => api.respond(request).await,
                 None => stopping().into(),
             }
         })
@@ -97,15 +97,15 @@ pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
 }
 
 /// The traffic through all members, and whether every living member has answered.
-pub(crate) async fn traffic(process: &Process) -> (Vec<ServiceTraffic>, bool) {
-    let others = process.peers.traffic().await;
+pub(crate) async fn traffic(api: &ApiServer) -> (Vec<ServiceTraffic>, bool) {
+    let others = api.peers.traffic().await;
     let is_complete = others.iter().all(Option::is_some);
-    (others.into_iter().flatten().flatten().chain(process.data_plane.traffic.report()).collect(), is_complete)
+    (others.into_iter().flatten().flatten().chain(api.data_plane.traffic.report()).collect(), is_complete)
 }
 
 /// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not answer; then nothing stops.
-pub(crate) async fn idle_times(process: &Process) -> Response {
-    let (reports, true) = traffic(process).await else {
+pub(crate) async fn idle_times(api: &ApiServer) -> Response {
+    let (reports, true) = traffic(api).await else {
         return Status::failure(503, None, "a member did not report its traffic").into();
     };
     let mut times = IdleTimes::new();
@@ -118,10 +118,10 @@ pub(crate) async fn idle_times(process: &Process) -> Response {
 
 /// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS
 /// where the member serves it at one of this machine.
-pub(crate) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
-    let plane = Arc::clone(&member.process.data_plane);
-    member.spawn("scale from zero", crate::scale_from_zero::run(member.process.reconciler(), plane));
-    edge::start(site, member).await
+pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
+    let plane = Arc::clone(&member.api.data_plane);
+    member.spawn("scale from zero", crate::scale_from_zero::run(member.reconciler(), plane));
+    edge::start(process, member).await
 }
 
 /// Runs the privileged helper of [`crate::ClusterBuilder::host_network_helper`]. It changes the host's network as its standard input

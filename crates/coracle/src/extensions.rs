@@ -17,10 +17,9 @@ use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
 use tokio::time::Instant;
 
+use crate::api_server::ApiServer;
 use crate::http::fair::{PriorityLevels, Turn};
 use crate::limits::Limits;
-use crate::member::Site;
-use crate::process::Process;
 use crate::replica::stopping;
 use crate::tls::{self, Authority};
 
@@ -43,8 +42,7 @@ pub(crate) struct Extensions {
 }
 
 impl Extensions {
-    pub(crate) fn new(site: &Site) -> Self {
-        let limits = &site.settings.limits;
+    pub(crate) fn new(limits: &Limits, scripts: BTreeMap<String, WebhookScript>, authority: Authority) -> Self {
         Self {
             client: Client::new(tls::provider()),
             waiting: PriorityLevels::new(&Limits {
@@ -53,8 +51,8 @@ impl Extensions {
                 waiting_per_client: 0,
                 ..limits.clone()
             }),
-            scripts: site.settings.webhooks.clone(),
-            authority: site.identity.peer_authority.clone(),
+            scripts,
+            authority,
             front_proxy: Mutex::default(),
         }
     }
@@ -74,7 +72,7 @@ impl Extensions {
     }
 }
 
-impl Process {
+impl ApiServer {
     /// Answers a controller's read from an aggregated API server, such as a metrics adapter. 503 where the server does not answer.
     pub(crate) async fn read_aggregated(&self, backend: Backend, request: &Request) -> Response {
         let outcome = self.ask_aggregated(backend, request.clone(), Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX).await;
@@ -94,8 +92,9 @@ impl Process {
         if let Some(turn) = turn {
             turn.move_to(&self.extensions.waiting).await?;
         }
-        let outcomes = self.shutdown.run_until_cancelled(join_all(calls.iter().map(|one| call(self, one)))).await;
-        outcomes.filter(|_| !self.shutdown.is_cancelled()).ok_or_else(stopping)
+        let outcomes =
+            self.replica.shutdown.run_until_cancelled(join_all(calls.iter().map(|one| call(self, one)))).await;
+        outcomes.filter(|_| !self.replica.shutdown.is_cancelled()).ok_or_else(stopping)
     }
 
     /// Sends one of this server's own requests to an aggregated API server.
@@ -126,8 +125,8 @@ fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error
     Ok(sent)
 }
 
-async fn call(process: &Process, call: &WebhookCall) -> WebhookOutcome {
-    if let Some(script) = process.extensions.scripts.get(&call.name) {
+async fn call(api: &ApiServer, call: &WebhookCall) -> WebhookOutcome {
+    if let Some(script) = api.extensions.scripts.get(&call.name) {
         let (took, outcome) = script.play(call);
         if !took.is_zero() {
             tokio::time::sleep(took).await;
@@ -142,7 +141,6 @@ async fn call(process: &Process, call: &WebhookCall) -> WebhookOutcome {
         .header(USER_AGENT, "kube-apiserver-admission")
         .body(call.body.clone())
         .map_err(|error| error.to_string())?;
-    let fetching =
-        Box::pin(process.extensions.client.fetch(&process.data_plane, &server, request, call.answer_bytes_max));
+    let fetching = Box::pin(api.extensions.client.fetch(&api.data_plane, &server, request, call.answer_bytes_max));
     tokio::time::timeout(call.timeout, fetching).await.unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
 }

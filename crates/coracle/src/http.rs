@@ -17,7 +17,6 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use tracing::Instrument as _;
 
 use crate::join::{CA_PATH, JOIN_PATH};
-use crate::process::Process;
 use crate::tunnel;
 use audited::Audited;
 use connections::Reserved;
@@ -36,10 +35,13 @@ pub(crate) mod fair;
 mod isolation;
 pub(crate) mod listen;
 pub(crate) mod request_body;
+mod server;
 mod stall;
 mod upload;
 mod watch;
 mod websocket;
+
+pub(crate) use server::{Access, HttpServer};
 
 pub(crate) use upload::IMAGE_UPLOADS_MAX;
 
@@ -69,30 +71,30 @@ pub(crate) struct Outside {
 const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// The router: one handler for everything, as paths are the API server's business.
-pub(crate) fn router(process: Arc<Process>) -> axum::Router {
+pub(crate) fn router(server: Arc<HttpServer>) -> axum::Router {
     axum::Router::new().fallback(move |request: http::Request<Body>| {
-        let process = Arc::clone(&process);
-        let id = process.fork_rng().uuid();
+        let server = Arc::clone(&server);
+        let id = server.api.fork_rng().uuid();
         let span =
             tracing::debug_span!("request", method = %request.method(), path = request.uri().path(), audit_id = id);
-        handle(process, request, id).instrument(span)
+        handle(server, request, id).instrument(span)
     })
 }
 
-async fn handle(process: Arc<Process>, request: http::Request<Body>, id: String) -> Response<Body> {
+async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: String) -> Response<Body> {
     let started = tokio::time::Instant::now();
     let (mut parts, body) = request.into_parts();
-    let _in_flight = process.metrics.begin(&parts.method);
+    let _in_flight = server.metrics.begin(&parts.method);
     let outside = parts.extensions.get::<Outside>().cloned();
-    let mut response = match serve(&process, &mut parts, body, &id).await {
-        Ok(response) => dashboard::end_with_session(&process, &parts, response),
+    let mut response = match serve(&server, &mut parts, body, &id).await {
+        Ok(response) => dashboard::end_with_session(&server, &parts, response),
         Err(status) => body::plain(status.into()),
     };
     if let Ok(id) = HeaderValue::from_str(&id) {
         response.headers_mut().insert("audit-id", id);
     }
     let (code, took) = (response.status().as_u16(), started.elapsed());
-    process.metrics.request(labels(&process.view().registry(), &parts), code, took);
+    server.metrics.request(labels(&server.replica.view().registry(), &parts), code, took);
     tracing::debug!(code, ?took, "answered");
     let Some(Outside { movement, .. }) = outside else { return response };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -112,15 +114,15 @@ fn labels(registry: &Registry, parts: &Parts) -> RequestLabels {
 }
 
 async fn serve(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     parts: &mut Parts,
     body: Body,
     audit_id: &str,
 ) -> Result<Response<Body>, Status> {
     if let CA_PATH | JOIN_PATH = parts.uri.path() {
         let nobody = UserInfo::anonymous();
-        let audited = Audited::begin(process, parts, audit_id, parts.uri.path(), &nobody).await;
-        let answered = let_in(process, parts, &nobody, body).await;
+        let audited = Audited::begin(server, parts, audit_id, parts.uri.path(), &nobody).await;
+        let answered = let_in(server, parts, &nobody, body).await;
         return audited.ended(answered).await;
     }
     if let Some(file) = dashboard::files::respond(parts) {
@@ -131,15 +133,17 @@ async fn serve(
     let authorization = token.map(|token| {
         dashboard::bearer(parts).map(str::to_owned).or_else(|| token.map(|token| format!("Bearer {token}")))
     });
-    let is_current = process.replica.is_current();
-    let session = dashboard::authenticate(process, parts, authorization.as_ref().ok().and_then(Option::as_deref));
+    let is_current = server.replica.is_current();
+    let session = dashboard::authenticate(server, parts, authorization.as_ref().ok().and_then(Option::as_deref));
     let user =
         session.unwrap_or_else(|| match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
             (Some(trusted), _) => Ok(trusted.0.clone()),
             (None, Some(certified)) => Ok(certified.user.clone()),
-            (None, None) => {
-                process.access.authenticator.user(authorization?.as_deref(), &process.view(), process.now().wall)
-            }
+            (None, None) => server.api.authenticator.user(
+                authorization?.as_deref(),
+                &server.replica.view(),
+                server.replica.now().wall,
+            ),
         });
     let user = match user {
         Ok(user) => user,
@@ -147,21 +151,26 @@ async fn serve(
         Err(_) if !is_current => {
             return Err(unavailable("this member has just started and has not caught up with the cluster; try again"));
         }
-        Err(status) => return Err(audited::sent_away(process, parts, audit_id, status).await),
+        Err(status) => return Err(audited::sent_away(server, parts, audit_id, status).await),
     };
     let path = decode_path(parts.uri.path())?;
-    let mut audited = Audited::begin(process, parts, audit_id, &path, &user).await;
-    let answered = answer(process, parts, (user, path), body, &mut audited).await;
+    let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
+    let answered = answer(server, parts, (user, path), body, &mut audited).await;
     audited.ended(answered).await
 }
 
 /// Answers a joining machine, which has no user yet.
-async fn let_in(process: &Process, parts: &Parts, anonymous: &UserInfo, body: Body) -> Result<Response<Body>, Status> {
-    let flow = flow_of(process, parts, anonymous)?;
+async fn let_in(
+    server: &HttpServer,
+    parts: &Parts,
+    anonymous: &UserInfo,
+    body: Body,
+) -> Result<Response<Body>, Status> {
+    let flow = flow_of(server, parts, anonymous)?;
     let mut body = RequestBody::admit(flow.as_ref(), body)?;
-    let asked = body.read(process, admin::USER_BYTES_MAX).await?;
+    let asked = body.read(server, admin::USER_BYTES_MAX).await?;
     let _turn = wait_for_turn(flow.as_ref()).await?;
-    admin::let_in(process, parts, &asked).await
+    admin::let_in(server, parts, &asked).await
 }
 
 /// The flow that a request counts for; `None` for a client in the process.
@@ -169,14 +178,14 @@ async fn let_in(process: &Process, parts: &Parts, anonymous: &UserInfo, body: Bo
 /// # Errors
 ///
 /// 429 on a connection of the reserve, unless the user is in `system:masters`.
-fn flow_of(process: &Process, parts: &Parts, user: &UserInfo) -> Result<Option<Flow>, Status> {
+fn flow_of(server: &HttpServer, parts: &Parts, user: &UserInfo) -> Result<Option<Flow>, Status> {
     if let Some(reserved) = parts.extensions.get::<Arc<Reserved>>() {
         if !user.is_master() {
             return Err(fair::too_many("too many connections are open"));
         }
         reserved.keep();
     }
-    Ok(parts.extensions.get::<Outside>().map(|_| process.access.requests.flow(user)))
+    Ok(parts.extensions.get::<Outside>().map(|_| server.access.requests.flow(user)))
 }
 
 /// Waits for a request slot. The caller reads the body first, or a client that sends none would keep the slot.
@@ -188,28 +197,28 @@ async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
 }
 
 /// The answer of a health endpoint while a check fails that only the driver can make. Anonymous clients read the text, so it has no details.
-fn failed_check(process: &Process, path: &str) -> Option<String> {
+fn failed_check(server: &HttpServer, path: &str) -> Option<String> {
     let endpoint = path.trim_matches('/');
     let failed = match endpoint {
         "healthz" | "livez" | "readyz"
-            if process.shutdown.is_cancelled() && process.program.failure.get().is_some() =>
+            if server.replica.shutdown.is_cancelled() && server.supervisor.failure.get().is_some() =>
         {
             "tasks failed: this member stops, and its log says why"
         }
-        "readyz" if process.replica.quorum_loss().is_some() => "quorum failed: this member reaches no majority",
+        "readyz" if server.replica.quorum_loss().is_some() => "quorum failed: this member reaches no majority",
         _ => return None,
     };
     Some(format!("[-]{failed}\n{endpoint} check failed\n"))
 }
 
 async fn answer(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     parts: &mut Parts,
     (user, path): (UserInfo, String),
     body: Body,
     audited: &mut Audited,
 ) -> Result<Response<Body>, Status> {
-    if let Some(failed) = failed_check(process, &path) {
+    if let Some(failed) = failed_check(server, &path) {
         return Ok(body::plain(coracle_api::Response::text(500, failed)));
     }
     // No limit applies to the paths of health and version, so the server reads no body there.
@@ -217,23 +226,23 @@ async fn answer(
         drop(body);
         (None, Body::empty())
     } else {
-        (flow_of(process, parts, &user)?, body)
+        (flow_of(server, parts, &user)?, body)
     };
     let flow = flow.as_ref();
     let mut body = RequestBody::admit(flow, body)?;
     if let Some(route) = path.strip_prefix(dashboard::ROUTES) {
-        let asked = body.read(process, dashboard::BODY_BYTES_MAX).await?;
+        let asked = body.read(server, dashboard::BODY_BYTES_MAX).await?;
         let _turn = wait_for_turn(flow).await?;
-        return dashboard::serve(process, parts, route, &user, &asked).await;
+        return dashboard::serve(server, parts, route, &user, &asked).await;
     }
     if explain::PATHS.contains(&path.as_str()) {
         let _turn = wait_for_turn(flow).await?;
-        return Box::pin(explain::serve(process, parts, &path, &user)).await;
+        return Box::pin(explain::serve(server, parts, &path, &user)).await;
     }
     if path == "/metrics" || path.starts_with("/coracle/") {
         // Only a client with rights over the whole cluster gets as far as the body.
         let _turn = wait_for_turn(flow).await?;
-        return admin::serve(process, parts, &path, &user, &mut body).await;
+        return admin::serve(server, parts, &path, &user, &mut body).await;
     }
     let mut request = Request {
         method: method(&parts.method)?,
@@ -248,7 +257,7 @@ async fn answer(
     };
     if flow.is_some()
         && !body.is_empty()
-        && let Err(status) = check_head(process, &request).await
+        && let Err(status) = check_head(server, &request).await
     {
         audited.arrived(&request);
         return Err(status);
@@ -258,7 +267,7 @@ async fn answer(
     if is_proxy(&request.path) {
         passed_on = body.take();
     } else {
-        let body = body.read(process, process.options.max_body).await?;
+        let body = body.read(server, server.api.options.max_body).await?;
         if !body.is_empty() {
             request.body = coracle_api::Body::Bytes(body);
         }
@@ -266,7 +275,7 @@ async fn answer(
     audited.arrived(&request);
     let mut turn = wait_for_turn(flow).await?;
     let head = request.method == Method::Head;
-    let answer = match process.answer(request, turn.as_mut()).await {
+    let answer = match server.api.answer(request, turn.as_mut()).await {
         Answer::List(listing) if audited.keeps_answers() => Answer::Response(listing.into_response()),
         answer => answer,
     };
@@ -287,15 +296,15 @@ async fn answer(
             audited.streams();
             let place = place()?;
             match websocket::asked(parts).await? {
-                Some(websocket) => watch::tell(process, watcher, place, websocket, &parts.headers),
-                None => Ok(watch::respond(process, watcher, place)),
+                Some(websocket) => watch::tell(server, watcher, place, websocket, &parts.headers),
+                None => Ok(watch::respond(server, watcher, place)),
             }
         }
         Answer::Tunnel(tunnel) => {
             dashboard::check_tunnel(parts, &tunnel)?;
             audited.streams();
             let place = place()?;
-            let mut response = if let Some((network, member)) = tunnel::elsewhere(process, &tunnel) {
+            let mut response = if let Some((network, member)) = tunnel::elsewhere(server, &tunnel) {
                 network.pass_on(member, &user, parts, passed_on, place.clone()).await?
             } else {
                 // The pod itself answers a proxied WebSocket upgrade.
@@ -304,7 +313,7 @@ async fn answer(
                 } else {
                     websocket::asked(parts).await?
                 };
-                tunnel::respond(process, tunnel, websocket, (parts, place.clone()), passed_on).await?
+                tunnel::respond(server, tunnel, websocket, (parts, place.clone()), passed_on).await?
             };
             dashboard::sandbox(parts, &mut response);
             Ok(response.map(|body| body::holding(body, place)))
@@ -313,12 +322,12 @@ async fn answer(
 }
 
 /// Refuses an unauthorized request before reading its body. A refusal is judged again in a view that is up to date.
-async fn check_head(process: &Process, request: &Request) -> Result<(), Status> {
-    if check_request(&process.options, &process.view(), request).is_ok() {
+async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status> {
+    if check_request(&server.api.options, &server.replica.view(), request).is_ok() {
         return Ok(());
     }
-    process.replica.read().await?;
-    check_request(&process.options, &process.view(), request)
+    server.replica.read().await?;
+    check_request(&server.api.options, &server.replica.view(), request)
 }
 
 /// Whether a path is one of health or version.
@@ -394,7 +403,7 @@ mod tests {
 
     /// A cluster's router as a user reaches it over a socket.
     fn outside(cluster: &Cluster, user: &str) -> impl Fn(&str) -> BoxFuture<'static, Response<Body>> + use<> {
-        let router = router(cluster.process());
+        let router = router(cluster.server());
         let trusted = Trusted(UserInfo::admin(user));
         move |uri| {
             let mut request = http::Request::get(uri).body(Body::empty()).unwrap();
@@ -485,7 +494,7 @@ mod tests {
         let limits = Limits { stall: std::time::Duration::from_millis(50), ..narrow() };
         let cluster = Cluster::builder().nodes(0).limits(limits).start().await.unwrap();
         let body = Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
-        let refused = RequestBody::admit(None, body).unwrap().read(&cluster.process(), 100).await.unwrap_err();
+        let refused = RequestBody::admit(None, body).unwrap().read(&cluster.server(), 100).await.unwrap_err();
         assert_eq!(refused.code, 408);
         cluster.shutdown().await;
     }
@@ -498,7 +507,7 @@ mod tests {
         let jane = UserInfo { name: "jane".into(), ..UserInfo::default() };
         request.extensions_mut().insert(Trusted(jane));
         request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
-        assert_eq!(router(cluster.process()).oneshot(request).await.unwrap().status(), 403);
+        assert_eq!(router(cluster.server()).oneshot(request).await.unwrap().status(), 403);
         cluster.shutdown().await;
     }
 
@@ -514,7 +523,7 @@ mod tests {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
         let ask = outside(&cluster, "monitor");
         assert_eq!(ask("/healthz").await.status(), 200);
-        cluster.process().fail("a defect ended the node".into());
+        cluster.server().supervisor.fail("a defect ended the node".into());
         for path in ["/healthz", "/livez", "/readyz"] {
             assert_eq!(ask(path).await.status(), 500, "{path}");
         }

@@ -15,7 +15,7 @@ use coracle_store::{Refused, Transaction, View};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::process::Process;
+use crate::replica::Replica;
 
 /// The attempts of a call on a contended key. Each failure means that another writer has succeeded.
 const TRIES: u32 = 200;
@@ -29,9 +29,12 @@ const WRITES_MAX: usize = 32;
 const BYTES_A_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 const BYTES_AT_ONCE: f64 = 8.0 * 1024.0 * 1024.0;
 
-/// The ServiceAccounts that write now, or wrote in the last seconds.
-#[derive(Debug, Default)]
+/// The guests' key-value store, as the pods of one member reach it.
+#[derive(Debug)]
 pub(crate) struct KeyValues {
+    replica: Arc<Replica>,
+    options: Arc<ServerOptions>,
+    /// The ServiceAccounts that write now, or wrote in the last seconds.
     accounts: Mutex<BTreeMap<(String, String), Arc<Account>>>,
 }
 
@@ -59,6 +62,10 @@ struct Reserved<'a> {
 }
 
 impl KeyValues {
+    pub(crate) fn new(replica: Arc<Replica>, options: Arc<ServerOptions>) -> Self {
+        Self { replica, options, accounts: Mutex::default() }
+    }
+
     /// The account of a bucket. Those that have had nothing to write for a while are forgotten on the way.
     fn account(&self, bucket: &Bucket) -> Arc<Account> {
         let (namespace, name) = bucket.account();
@@ -134,48 +141,48 @@ impl Drop for Reserved<'_> {
 
 /// Answers a call of a pod.
 pub(crate) async fn answer(
-    process: &Process,
+    store: &KeyValues,
     pod: &Uid,
     bucket: &str,
     call: &KeyValueCall,
 ) -> Result<KeyValueAnswer, KeyValueError> {
     match call {
-        KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. } => read(process, pod, bucket, call).await,
+        KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. } => read(store, pod, bucket, call).await,
         KeyValueCall::Set(_) | KeyValueCall::Delete(_) | KeyValueCall::Increment { .. } => {
-            let account = process.key_values.account(&bucket_of(process, pod, bucket).await?);
+            let account = store.account(&bucket_of(store, pod, bucket).await?);
             let _turn = account.turns.acquire().await.map_err(|error| KeyValueError::Other(error.to_string()))?;
-            write(process, &account, pod, bucket, call).await
+            write(store, &account, pod, bucket, call).await
         }
     }
 }
 
 /// The bucket, by a view that has everything that was acknowledged if an older one does not know it.
-async fn bucket_of(process: &Process, pod: &Uid, bucket: &str) -> Result<Bucket, KeyValueError> {
-    match Bucket::of_pod(&process.view(), pod, bucket) {
+async fn bucket_of(store: &KeyValues, pod: &Uid, bucket: &str) -> Result<Bucket, KeyValueError> {
+    match Bucket::of_pod(&store.replica.view(), pod, bucket) {
         Err(KeyValueError::AccessDenied) => {
-            process.replica.read().await.map_err(unanswered)?;
-            Bucket::of_pod(&process.view(), pod, bucket)
+            store.replica.read().await.map_err(unanswered)?;
+            Bucket::of_pod(&store.replica.view(), pod, bucket)
         }
         found => found,
     }
 }
 
 async fn read(
-    process: &Process,
+    store: &KeyValues,
     pod: &Uid,
     bucket: &str,
     call: &KeyValueCall,
 ) -> Result<KeyValueAnswer, KeyValueError> {
-    process.replica.read().await.map_err(unanswered)?;
-    let view = process.view();
-    match Bucket::of_pod(&view, pod, bucket)?.prepare(&process.options, &view, call, Rows::default())? {
+    store.replica.read().await.map_err(unanswered)?;
+    let view = store.replica.view();
+    match Bucket::of_pod(&view, pod, bucket)?.prepare(&store.options, &view, call, Rows::default())? {
         Prepared::Answer(answer) => Ok(answer),
         Prepared::Write { .. } => Err(KeyValueError::Other("a read unexpectedly produced a write".into())),
     }
 }
 
 async fn write(
-    process: &Process,
+    store: &KeyValues,
     account: &Account,
     pod: &Uid,
     bucket: &str,
@@ -184,15 +191,15 @@ async fn write(
     // The view may be stale. Preconditions catch that for a write, and a refusal is checked again on a current view.
     let mut current = false;
     for tries in 0..TRIES {
-        let view = process.view();
+        let view = store.replica.view();
         let bucket = Bucket::of_pod(&view, pod, bucket);
-        let prepared = bucket.and_then(|bucket| account.prepare(&process.options, &bucket, &view, call));
+        let prepared = bucket.and_then(|bucket| account.prepare(&store.options, &bucket, &view, call));
         let (transaction, answer, _reserved) = match prepared {
             Ok((Prepared::Write { transaction, answer, .. }, reserved)) => (transaction, answer, reserved),
             Ok((Prepared::Answer(answer), _)) => return Ok(answer),
             Err(error) if current => return Err(error),
             Err(_) => {
-                process.replica.read().await.map_err(unanswered)?;
+                store.replica.read().await.map_err(unanswered)?;
                 current = true;
                 continue;
             }
@@ -201,7 +208,7 @@ async fn write(
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
-        match propose(process, transaction).await? {
+        match propose(store, transaction).await? {
             Ok(()) => return Ok(answer),
             Err(refused) if refused.moved_on() => pause(tries).await,
             // The namespace is being deleted with all its keys.
@@ -212,8 +219,8 @@ async fn write(
     Err(KeyValueError::Other("other clients keep writing the same key; try again".into()))
 }
 
-async fn propose(process: &Process, transaction: Transaction) -> Result<Result<(), Refused>, KeyValueError> {
-    let settled = process.replica.propose_to_a_leader(transaction).await;
+async fn propose(store: &KeyValues, transaction: Transaction) -> Result<Result<(), Refused>, KeyValueError> {
+    let settled = store.replica.propose_to_a_leader(transaction).await;
     Ok(settled.map_err(unanswered)?.map(drop))
 }
 

@@ -49,6 +49,7 @@
 )]
 #![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only calls to Docker Engine await"))]
 
+mod api_server;
 mod attendance;
 mod audit;
 mod auth;
@@ -73,7 +74,6 @@ mod metrics;
 mod node;
 mod peers;
 mod presence;
-mod process;
 mod reconciler;
 mod recovery;
 #[cfg(feature = "wasm")]
@@ -85,6 +85,7 @@ mod seat;
 mod settings;
 mod signer;
 mod start;
+mod supervisor;
 mod system;
 mod tls;
 mod tokens;

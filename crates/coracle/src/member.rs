@@ -1,6 +1,6 @@
 //! One member of a cluster in this process: its brain and log, its API server, its node.
 //!
-//! Several members may live in one process. Each has its own state, log, node and address. [`Site`] holds the parts that they share.
+//! Several members may live in one process. Each has its own state, log, node and address. [`Process`] holds the parts that they share.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -30,20 +30,21 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::api_server::ApiServer;
 use crate::attendance::Origin;
 use crate::audit::AuditLog;
 use crate::auth::Authenticator;
 use crate::brain::{self, Brain, Disk, Waits};
 use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
-use crate::data_plane::{self, ApiServer, Ways};
+use crate::data_plane::{self, Ways, WeakApi};
 use crate::extensions::Extensions;
 use crate::http::fair::PriorityLevels;
 use crate::http::listen::Doors;
+use crate::http::{Access, HttpServer};
 use crate::identity::Identity;
 use crate::images::Images;
 use crate::join::Gate;
-use crate::key_values::KeyValues;
 use crate::logs::LogStore;
 use crate::metrics::Metrics;
 use crate::node::{NodeLoop, Nodes};
@@ -51,9 +52,10 @@ use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
 use crate::peers::{Network, Peers, search};
 use crate::presence::Presence;
-use crate::process::{Access, Order, Process, Program};
+use crate::reconciler::Reconciler;
 use crate::replica::Replica;
 use crate::seat::Seat;
+use crate::supervisor::{Order, Supervisor};
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
 /// The bytes of log after which a single member in memory drops its applied entries.
@@ -64,8 +66,8 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
 /// How long it waits for the node. A busy Docker Engine removes containers slowly, and the systemd unit allows 90 seconds.
 const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 
-/// The parts that the members of a process share.
-pub(crate) struct Site {
+/// The parts that the members of a process share. Only the code that starts and stops members takes it.
+pub(crate) struct Process {
     /// The process or helper that changes the host's network for them.
     #[cfg(target_os = "linux")]
     pub(crate) privileged: Arc<Privileged>,
@@ -97,7 +99,10 @@ pub(crate) struct Site {
 /// A running member.
 pub(crate) struct Member {
     pub(crate) id: MemberId,
-    pub(crate) process: Arc<Process>,
+    pub(crate) api: Arc<ApiServer>,
+    pub(crate) server: Arc<HttpServer>,
+    /// The address of its node, where others reach it.
+    pub(crate) node_address: watch::Sender<Option<IpAddr>>,
     /// Whether the member is the leader.
     pub(crate) leads: watch::Receiver<bool>,
     brain: JoinHandle<()>,
@@ -114,7 +119,7 @@ struct Task {
     wait: Duration,
 }
 
-impl Site {
+impl Process {
     /// The ids of the members that this process has.
     pub(crate) fn members(&self) -> impl Iterator<Item = MemberId> + use<> {
         let first = self.seat.as_ref().map_or(1, |seat| seat.id.0);
@@ -183,6 +188,76 @@ impl Site {
         self.rng.lock().expect("nothing panics while it draws").fork()
     }
 
+    fn api_server(&self, id: MemberId, replica: Arc<Replica>, options: Arc<ServerOptions>, rng: Rng) -> Arc<ApiServer> {
+        let Self { settings, identity, nodes, peers, .. } = self;
+        let mut authenticator = Authenticator::new(Arc::clone(&identity.token_key));
+        authenticator.allow(&identity.token, UserInfo::admin("admin"));
+        let (rng, (pod_range, service_range)) = (Arc::new(Mutex::new(rng)), data_plane::ranges(&options));
+        Arc::new_cyclic(|api| ApiServer {
+            data_plane: Arc::new(DataPlane {
+                node: self.name_of(id),
+                views: replica.views.clone(),
+                leads: replica.leads.clone(),
+                pod_range,
+                service_range,
+                api_address: options.advertise.parse().ok(),
+                pods: Arc::new(Ways { nodes: Arc::clone(&self.nodes), peers: Arc::clone(&self.peers) }),
+                api: Arc::new(WeakApi { api: api.clone(), clock: self.clock, rng: Arc::clone(&rng) }),
+                turns: Turns::default(),
+                addresses: Addresses::default(),
+                traffic: Arc::clone(&self.traffic),
+                scaler: Scaler::default(),
+                upstream: Upstream::new(self.settings.dns_upstreams.clone(), service_range),
+                shutdown: replica.shutdown.clone(),
+            }),
+            replica,
+            options,
+            heartbeats: Heartbeats::default(),
+            rng,
+            authenticator,
+            extensions: Extensions::new(&settings.limits, settings.webhooks.clone(), identity.peer_authority.clone()),
+            nodes: Arc::clone(nodes),
+            peers: Arc::clone(peers),
+        })
+    }
+
+    fn http_server(&self, id: MemberId, api: &Arc<ApiServer>, metrics: Arc<Metrics>) -> HttpServer {
+        HttpServer {
+            api: Arc::clone(api),
+            replica: Arc::clone(&api.replica),
+            supervisor: Arc::new(Supervisor {
+                member: api.replica.shutdown.clone(),
+                process: self.shutdown.clone(),
+                is_single: self.is_single(),
+                failure: Arc::clone(&self.failure),
+                removed: AtomicBool::new(false),
+                orders: self.orders.0.clone(),
+            }),
+            origin: Origin {
+                id,
+                started: self.clock.now().wall,
+                data_dir: self.settings.data_dir.as_ref().and_then(|directory| std::path::absolute(directory).ok()),
+                certificate: OnceLock::new(),
+            },
+            access: Access {
+                sessions: http::dashboard::Sessions::default(),
+                authority: self.identity.authority.clone(),
+                requests: PriorityLevels::new(&self.settings.limits),
+                image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
+                audit: self.audit.clone(),
+                gate: self.gate(),
+            },
+            backup: BackupSource {
+                identity: self.identity.files(),
+                sealer: self.directory.as_ref().map(|directory| directory.sealer().clone()),
+            },
+            images: Arc::clone(&self.images),
+            logs: Arc::clone(&self.logs),
+            metrics,
+            open_ports: Arc::clone(&self.open_ports),
+        }
+    }
+
     fn server_options(&self, address: Option<SocketAddr>) -> ServerOptions {
         ServerOptions {
             ca_certificate: self.identity.authority.certificate.clone(),
@@ -199,23 +274,23 @@ impl Site {
 
 impl Member {
     /// Starts a member's brain from its stored state, without waiting for a leader.
-    pub(crate) fn begin(site: &Site, id: MemberId, address: Option<SocketAddr>) -> Result<Self, Error> {
-        let mut rng = site.rng();
-        let options = Arc::new(site.server_options(address));
+    pub(crate) fn begin(process: &Process, id: MemberId, address: Option<SocketAddr>) -> Result<Self, Error> {
+        let mut rng = process.rng();
+        let options = Arc::new(process.server_options(address));
         let mut plane_options = ControlPlaneOptions {
-            raft: site.raft(id),
+            raft: process.raft(id),
             autopilot: AutopilotOptions::default(),
             server: Arc::clone(&options),
             store: StoreOptions::default(),
             controllers: coracle_engine::default_controllers,
             seed: rng.next_u64(),
             snapshot_after: coracle_engine::SNAPSHOT_AFTER_BYTES,
-            feature_level: site.settings.level(),
+            feature_level: process.settings.level(),
         };
         let store = plane_options.store.clone();
         let (brain, inputs) = brain::Inbox::open();
         let (mut lock, metrics) = (None, Arc::new(Metrics::default()));
-        let (disk, restored) = match (site.directory_of(id), site.disk_of(id)) {
+        let (disk, restored) = match (process.directory_of(id), process.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
                 lock = Some(opened.log.lock());
@@ -235,92 +310,35 @@ impl Member {
                 (Disk::None, None)
             }
         };
-        let plane = ControlPlane::new(site.clock.now(), plane_options, restored);
-        let mut authenticator = Authenticator::new(Arc::clone(&site.identity.token_key));
-        authenticator.allow(&site.identity.token, UserInfo::admin("admin"));
-        let shutdown = site.shutdown.child_token();
-        let (replica, publisher) = Replica::new(site.clock, brain.clone(), shutdown.clone());
-        let (view, leading) = (replica.views.clone(), replica.leads.clone());
-        let rng = Arc::new(Mutex::new(rng));
-        let (pod_range, service_range) = data_plane::ranges(&options);
-        let process = Arc::new_cyclic(|process| Process {
-            data_plane: Arc::new(DataPlane {
-                node: site.name_of(id),
-                views: view.clone(),
-                leads: leading.clone(),
-                pod_range,
-                service_range,
-                api_address: options.advertise.parse().ok(),
-                pods: Arc::new(Ways { nodes: Arc::clone(&site.nodes), peers: Arc::clone(&site.peers) }),
-                api: Arc::new(ApiServer { process: process.clone(), clock: site.clock, rng: Arc::clone(&rng) }),
-                turns: Turns::default(),
-                addresses: Addresses::default(),
-                traffic: Arc::clone(&site.traffic),
-                scaler: Scaler::default(),
-                upstream: Upstream::new(site.settings.dns_upstreams.clone(), service_range),
-                shutdown: shutdown.clone(),
-            }),
-            clock: site.clock,
-            origin: Origin {
-                id,
-                started: site.clock.now().wall,
-                data_dir: site.settings.data_dir.as_ref().and_then(|directory| std::path::absolute(directory).ok()),
-                certificate: OnceLock::new(),
-            },
-            options: Arc::clone(&options),
-            access: Access {
-                authenticator,
-                sessions: http::dashboard::Sessions::default(),
-                authority: site.identity.authority.clone(),
-                requests: PriorityLevels::new(&site.settings.limits),
-                image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
-                audit: site.audit.clone(),
-                gate: site.gate(),
-            },
-            backup: BackupSource {
-                identity: site.identity.files(),
-                sealer: site.directory.as_ref().map(|directory| directory.sealer().clone()),
-            },
-            replica: Arc::new(replica),
-            views: view,
-            removed: AtomicBool::new(false),
-            extensions: Extensions::new(site),
-            heartbeats: Heartbeats::default(),
-            peers: Arc::clone(&site.peers),
-            nodes: Arc::clone(&site.nodes),
-            node_address: watch::channel(None).0,
-            images: Arc::clone(&site.images),
-            logs: Arc::clone(&site.logs),
-            metrics,
-            program: Program {
-                orders: site.orders.0.clone(),
-                is_single: site.is_single(),
-                open_ports: Arc::clone(&site.open_ports),
-                failure: Arc::clone(&site.failure),
-                shutdown: site.shutdown.clone(),
-            },
-            shutdown,
-            rng,
-            key_values: KeyValues::default(),
-        });
+        let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
+        let (replica, publisher) = Replica::new(process.clock, brain.clone(), process.shutdown.child_token());
+        let api = process.api_server(id, Arc::new(replica), options, rng);
+        let server = Arc::new(process.http_server(id, &api, metrics));
         // A member of the same process cannot wait for room, so it sends into the longer queue.
-        site.peers.join(id, brain.queue(Priority::Ordinary).clone());
+        process.peers.join(id, brain.queue(Priority::Ordinary).clone());
         let brain = Brain {
             id,
             plane,
-            clock: site.clock,
+            clock: process.clock,
             inputs,
             publisher,
             disk,
-            peers: Arc::clone(&site.peers),
+            peers: Arc::clone(&process.peers),
             store,
-            process: Arc::clone(&process),
+            api: Arc::clone(&api),
+            supervisor: Arc::clone(&server.supervisor),
             requests: Handle::current(),
-            last_step: site.clock.now(),
+            last_step: process.clock.now(),
             waits: Waits::default(),
         };
-        let brain = place(brain, site.settings.clock)?;
-        Ok(Self { id, process, leads: leading, brain, tasks: Vec::new(), lock })
+        let brain = place(brain, process.settings.clock)?;
+        let (leads, node_address) = (api.replica.leads.clone(), watch::Sender::new(None));
+        Ok(Self { id, api, server, node_address, leads, brain, tasks: Vec::new(), lock })
+    }
+
+    /// The handles for a controller that needs IO.
+    pub(crate) fn reconciler(&self) -> Reconciler {
+        Reconciler::new(&self.api, &self.server.metrics)
     }
 
     /// Starts a task that lives as long as the member. When a defect ends the task, the member stops and says so: without the task it would
@@ -341,38 +359,50 @@ impl Member {
     }
 
     fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
-        let process = Arc::clone(&self.process);
-        let handle = tokio::spawn(watched(name, task, move |why| process.fail(why)));
+        let supervisor = Arc::clone(&self.server.supervisor);
+        let handle = tokio::spawn(watched(name, task, move |why| supervisor.fail(why)));
         self.tasks.push(Task { name, handle, wait });
     }
 
     /// Serves HTTPS, and other members where there is a network.
-    pub(crate) fn serve(&mut self, site: &Site, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
-        let process = Arc::clone(&self.process);
-        let presence = Presence::new(site, self.id, address, process.options.ranges.service_network)?;
-        let _ = process.origin.certificate.set(Arc::clone(&presence.certificate));
-        let doors = Doors { api: presence.certificate.config()?, network: site.peers.network().cloned() };
+    pub(crate) fn serve(&mut self, process: &Process, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
+        let server = Arc::clone(&self.server);
+        let (authority, seat) =
+            (process.identity.authority.clone(), process.directory.clone().zip(process.seat.clone()));
+        let presence = Presence::new(
+            authority,
+            process.peers.network().cloned(),
+            seat,
+            self.id,
+            address,
+            server.api.options.ranges.service_network,
+        )?;
+        let _ = server.origin.certificate.set(Arc::clone(&presence.certificate));
+        let doors = Doors { api: presence.certificate.config()?, network: process.peers.network().cloned() };
         if let Some(network) = &doors.network {
-            network.serve(&process);
-            let named = site.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
-            let searching = search::search(Arc::clone(network), site.identity.short_name(), address, named);
+            network.serve(&server);
+            let named = process.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
+            let searching = search::search(Arc::clone(network), process.identity.short_name(), address, named);
             self.spawn("the search for other members", searching);
         }
-        let router = http::router(Arc::clone(&process));
-        self.spawn("the API's socket", http::listen::serve(Arc::clone(&process), listener, doors, router));
-        self.spawn("the watch over this machine's addresses", presence.keep(process));
+        let router = http::router(Arc::clone(&server));
+        self.spawn("the API's socket", http::listen::serve(Arc::clone(&server), listener, doors, router));
+        self.spawn(
+            "the watch over this machine's addresses",
+            presence.keep(Arc::clone(&self.api.replica), self.node_address.clone()),
+        );
         Ok(())
     }
 
     /// Disconnects the member from its peers at once.
-    pub(crate) fn cut(&self, site: &Site) {
-        site.peers.leave(self.id);
-        self.process.shutdown.cancel();
+    pub(crate) fn cut(&self, process: &Process) {
+        process.peers.leave(self.id);
+        self.server.replica.shutdown.cancel();
     }
 
     /// Stops it and waits until everything is written.
-    pub(crate) async fn stop(self, site: &Site) {
-        self.cut(site);
+    pub(crate) async fn stop(self, process: &Process) {
+        self.cut(process);
         let brain = Task { name: "the brain", handle: self.brain, wait: SHUTDOWN_WAIT };
         for Task { name, handle, wait } in self.tasks.into_iter().chain([brain]) {
             if tokio::time::timeout(wait, handle).await.is_err() {
@@ -403,7 +433,7 @@ fn place(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     if let Some(network) = brain.peers.network() {
         network.control_on(runtime.handle());
     }
-    let process = Arc::clone(&brain.process);
+    let supervisor = Arc::clone(&brain.supervisor);
     let (finished, done) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
         .name("coracle-brain".into())
@@ -415,7 +445,7 @@ fn place(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     Ok(tokio::spawn(async move {
         if done.await.is_err() {
             // The member cannot continue without its brain. Its peers and its log still have every write.
-            process.fail("a panic stopped the member; the log says where".into());
+            supervisor.fail("a panic stopped the member; the log says where".into());
         }
     }))
 }

@@ -11,9 +11,12 @@ use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
 use coracle_runtime::Runtime;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
-use crate::process::Process;
+use crate::api_server::ApiServer;
+use crate::images::Images;
+use crate::logs::LogStore;
+use crate::metrics::Metrics;
 use crate::usage::{self, Book};
 
 mod checkpoint;
@@ -116,28 +119,34 @@ struct RealNode {
 pub(crate) struct NodeLoop {
     set: NodeSet,
     news: mpsc::UnboundedReceiver<News>,
+    /// The address at which other machines reach the real nodes.
+    address: watch::Receiver<Option<IpAddr>>,
     effects: Effects,
 }
 
 /// Carries out the outputs of the set.
 #[derive(Debug)]
 struct Effects {
-    process: Arc<Process>,
+    api: Arc<ApiServer>,
+    logs: Arc<LogStore>,
+    images: Arc<Images>,
+    metrics: Arc<Metrics>,
     news: mpsc::UnboundedSender<News>,
     /// The nodes with a real runtime.
     real: BTreeMap<Arc<str>, RealNode>,
 }
 
 impl NodeLoop {
-    /// A loop without nodes: they come by [`News::Join`].
+    /// A loop without nodes, and its queue: they come by [`News::Join`].
     pub(crate) fn new(
-        process: Arc<Process>,
-        sender: mpsc::UnboundedSender<News>,
-        news: mpsc::UnboundedReceiver<News>,
+        api: Arc<ApiServer>,
+        (logs, images, metrics): (Arc<LogStore>, Arc<Images>, Arc<Metrics>),
+        address: watch::Receiver<Option<IpAddr>>,
         scripts: BTreeMap<String, Script>,
-    ) -> Self {
-        let set = NodeSet::new(scripts, process.fork_rng());
-        Self { set, news, effects: Effects { process, news: sender, real: BTreeMap::new() } }
+    ) -> (Self, mpsc::UnboundedSender<News>) {
+        let ((sender, news), set) = (mpsc::unbounded_channel(), NodeSet::new(scripts, api.fork_rng()));
+        let effects = Effects { api, logs, images, metrics, news: sender.clone(), real: BTreeMap::new() };
+        (Self { set, news, address, effects }, sender)
     }
 
     /// Runs until the member stops.
@@ -148,15 +157,15 @@ impl NodeLoop {
         }
         // The pods of these nodes become unreachable.
         for (name, addresses) in self.set.into_routes() {
-            self.effects.process.nodes.forget(&name, &addresses);
-            self.effects.process.images.forget(&name);
+            self.effects.api.nodes.forget(&name, &addresses);
+            self.effects.images.forget(&name);
         }
     }
 
     async fn work(&mut self) -> Option<()> {
-        let replica = Arc::clone(&self.effects.process.replica);
+        let replica = Arc::clone(&self.effects.api.replica);
         let (mut views, mut leads) = (replica.views.clone(), replica.leads.clone());
-        let mut address = self.effects.process.node_address.subscribe();
+        let mut address = self.address.clone();
         self.follow();
         loop {
             if self.set.adopts_next() {
@@ -183,17 +192,17 @@ impl NodeLoop {
 
     /// Passes on what the brain has published.
     fn follow(&mut self) {
-        let replica = &self.effects.process.replica;
+        let replica = &self.effects.api.replica;
         let input = NodeSetInput::View { leads: *replica.leads.borrow(), view: replica.view() };
         self.step(input);
     }
 
     fn join(&mut self, Joining { agent, runtime, keeper }: Joining) {
         let name: Arc<str> = agent.config().name.as_str().into();
-        self.effects.process.nodes.add(&name, Arc::clone(&runtime));
+        self.effects.api.nodes.add(&name, Arc::clone(&runtime));
         self.effects.real.insert(Arc::clone(&name), RealNode { runtime, keeper });
         self.step(NodeSetInput::Join(Box::new(agent)));
-        self.step(NodeSetInput::List(name, self.effects.process.replica.view()));
+        self.step(NodeSetInput::List(name, self.effects.api.replica.view()));
     }
 
     /// The machine has another address.
@@ -205,7 +214,7 @@ impl NodeLoop {
     }
 
     fn step(&mut self, input: NodeSetInput) {
-        for (node, output) in self.set.step(self.effects.process.replica.now(), input) {
+        for (node, output) in self.set.step(self.effects.api.replica.now(), input) {
             self.effects.carry_out(node, output);
         }
     }
@@ -213,12 +222,12 @@ impl NodeLoop {
 
 impl Effects {
     fn carry_out(&self, node: Arc<str>, output: NodeSetOutput) {
-        let process = &self.process;
+        let api = &self.api;
         match output {
             NodeSetOutput::Request(id, request) => {
-                let (process, news) = (Arc::clone(process), self.news.clone());
+                let (api, news) = (Arc::clone(api), self.news.clone());
                 tokio::spawn(async move {
-                    let response = process.respond(request).await;
+                    let response = api.respond(request).await;
                     let _ = news.send(News::Input(NodeSetInput::Answer(node, id, response)));
                 });
             }
@@ -232,23 +241,22 @@ impl Effects {
             }
             NodeSetOutput::Heartbeat(heartbeat) => {
                 if let Some(heartbeat) = heartbeat {
-                    process.metrics.heartbeat(&node, &heartbeat);
+                    self.metrics.heartbeat(&node, &heartbeat);
                     let is_real = self.real.contains_key(&node);
                     // A fake node is measured where its pods' annotations say that they use something.
-                    if is_real || !heartbeat.usage.is_empty() || process.nodes.usage.has(&node) {
-                        let machine =
-                            if is_real && !process.replica.clock.is_virtual() { usage::machine() } else { None };
-                        process.nodes.usage.record(&node, process.replica.now(), &heartbeat, machine);
+                    if is_real || !heartbeat.usage.is_empty() || api.nodes.usage.has(&node) {
+                        let machine = if is_real && !api.replica.clock.is_virtual() { usage::machine() } else { None };
+                        api.nodes.usage.record(&node, api.replica.now(), &heartbeat, machine);
                     }
                 }
                 // A full queue loses a heartbeat, not the node: the next comes in ten seconds.
-                process.replica.brain.try_send(coracle_engine::Input::Heartbeat(node.to_string()));
+                api.replica.brain.try_send(coracle_engine::Input::Heartbeat(node.to_string()));
             }
-            NodeSetOutput::Route(address, pod) => process.nodes.route(&node, address, pod),
-            NodeSetOutput::PodExists(pod) => process.logs.pod_exists(&pod),
-            NodeSetOutput::PodDeleted(pod) => process.logs.pod_deleted(&pod),
-            NodeSetOutput::Listed => process.logs.synced(),
-            NodeSetOutput::Left(addresses) => process.nodes.forget(&node, &addresses),
+            NodeSetOutput::Route(address, pod) => api.nodes.route(&node, address, pod),
+            NodeSetOutput::PodExists(pod) => self.logs.pod_exists(&pod),
+            NodeSetOutput::PodDeleted(pod) => self.logs.pod_deleted(&pod),
+            NodeSetOutput::Listed => self.logs.synced(),
+            NodeSetOutput::Left(addresses) => api.nodes.forget(&node, &addresses),
         }
     }
 }
@@ -263,13 +271,13 @@ mod tests {
     #[tokio::test]
     async fn only_a_real_node_hears_of_services() {
         let cluster = crate::Cluster::builder().nodes(0).start().await.unwrap();
-        let (mut feed, view) = (NodeFeed::default(), cluster.process().view());
+        let (mut feed, view) = (NodeFeed::default(), cluster.server().replica.view());
         let is_service = |event: &WatchEvent| matches!(event, WatchEvent::Added(new) if new.key().resource == SERVICES);
         assert!(feed.add(&view, "real").iter().any(is_service));
         assert!(!feed.add_fake(&view, "fake").iter().any(is_service));
         let service = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}";
         cluster.apply(service).await.unwrap();
-        let (news, _) = feed.poll(&cluster.process().view());
+        let (news, _) = feed.poll(&cluster.server().replica.view());
         let told: Vec<_> = news.iter().filter(|(_, event)| is_service(event)).map(|(node, _)| node.as_str()).collect();
         assert_eq!(told, ["real"]);
         cluster.shutdown().await;

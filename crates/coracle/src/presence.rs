@@ -11,13 +11,14 @@ use coracle_disk::DataDirectory;
 use coracle_engine::MemberRecord;
 use coracle_raft::MemberId;
 use coracle_store::View;
+use tokio::sync::watch;
 
 use crate::Error;
-use crate::member::{Site, advertised};
+use crate::member::advertised;
 use crate::peers::Network;
-use crate::process::Process;
+use crate::replica::Replica;
 use crate::seat::Seat;
-use crate::tls::ServerCertificate;
+use crate::tls::{Authority, ServerCertificate};
 
 /// The interval between checks of the machine's addresses.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -44,27 +45,26 @@ pub(crate) struct Presence {
 impl Presence {
     /// A member that listens at an address.
     pub(crate) fn new(
-        site: &Site,
+        authority: Authority,
+        network: Option<Arc<Network>>,
+        seat: Option<(DataDirectory, Seat)>,
         id: MemberId,
         listening: SocketAddr,
         service_network: Ipv4Addr,
     ) -> Result<Self, Error> {
         let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
         let addresses = addresses(listening.ip());
-        let authority = site.identity.authority.clone();
         let certificate = ServerCertificate::new(authority, &names(&addresses, listening, service))?;
-        let network = site.peers.network().cloned();
-        let seat = site.directory.clone().zip(site.seat.clone());
         Ok(Self { id, listening, service, addresses, certificate, network, seat })
     }
 
     /// Keeps certificates and the list of members as the machine is, until the member stops.
-    pub(crate) async fn keep(mut self, process: Arc<Process>) {
+    pub(crate) async fn keep(mut self, replica: Arc<Replica>, node_address: watch::Sender<Option<IpAddr>>) {
         let mut renewed = tokio::time::Instant::now();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
-                () = process.shutdown.cancelled() => return,
+                () = replica.shutdown.cancelled() => return,
             }
             let addresses = addresses(self.listening.ip());
             let moved = addresses != self.addresses;
@@ -73,12 +73,12 @@ impl Presence {
                 renewed = tokio::time::Instant::now();
                 self.renew();
                 if moved {
-                    process.node_address.send_replace(self.addresses.first().copied());
+                    node_address.send_replace(self.addresses.first().copied());
                 }
             }
             if self.network.is_some() {
-                self.tell(&process).await;
-                self.remember(&process.view());
+                self.tell(&replica).await;
+                self.remember(&replica.view());
             }
         }
     }
@@ -106,8 +106,8 @@ impl Presence {
     }
 
     /// Writes changed addresses into the member list.
-    async fn tell(&self, process: &Process) {
-        let view = process.view();
+    async fn tell(&self, replica: &Replica) {
+        let view = replica.view();
         let Some(mut record) = MemberRecord::find(&view, self.id) else { return };
         let addresses = told(&self.addresses, self.listening);
         if addresses.is_empty() || record.addresses == addresses {
@@ -116,7 +116,7 @@ impl Presence {
         tracing::info!(?addresses, "this member is reached at other addresses now");
         record.addresses = addresses;
         if let Some(transaction) = record.update(&view)
-            && let Err(status) = process.replica.propose(transaction).await
+            && let Err(status) = replica.propose(transaction).await
         {
             tracing::debug!(error = status.message, "the list of members is not changed yet");
         }

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use crate::api_server::ApiServer;
 use crate::metrics::Metrics;
 
 /// How many keys of one controller are reconciled at one time.
@@ -46,6 +47,12 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
+    pub(crate) fn new(api: &ApiServer, metrics: &Arc<Metrics>) -> Self {
+        let (views, leads, shutdown) =
+            (api.replica.views.clone(), api.replica.leads.clone(), api.replica.shutdown.clone());
+        Self { views, leads, api: Arc::clone(&api.data_plane.api), metrics: Arc::clone(metrics), shutdown }
+    }
+
     /// The newest state of an object.
     pub(crate) fn object(&self, key: &ObjectKey) -> Option<Arc<Object>> {
         self.views.borrow().object(key).cloned()

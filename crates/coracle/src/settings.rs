@@ -5,7 +5,7 @@ use coracle_api::{Attributes, Status, canonical_json};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::Value;
 
-use crate::process::Process;
+use crate::replica::Replica;
 
 /// The attempts to change the settings under concurrent writes.
 const TRIES: u32 = 5;
@@ -16,7 +16,7 @@ pub(crate) fn of(view: &View) -> ClusterSettings {
 }
 
 /// Changes the named settings and returns all of them.
-pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSettings, Status> {
+pub(crate) async fn change(replica: &Replica, asked: &[u8]) -> Result<ClusterSettings, Status> {
     let asked: Value = serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
     let known = serde_json::to_value(ClusterSettings::default()).unwrap_or_default();
     let named = asked.as_object().ok_or_else(|| Status::bad_request("the settings must be a JSON object"))?;
@@ -24,8 +24,8 @@ pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSet
         return Err(Status::bad_request(format!("there is no setting {unknown:?}")));
     }
     for _ in 0..TRIES {
-        process.replica.read().await?;
-        let view = process.view();
+        replica.read().await?;
+        let view = replica.view();
         let mut value = serde_json::to_value(of(&view)).unwrap_or_default();
         for (name, setting) in named {
             value[name.as_str()] = setting.clone();
@@ -33,7 +33,7 @@ pub(crate) async fn change(process: &Process, asked: &[u8]) -> Result<ClusterSet
         let settings: ClusterSettings =
             serde_json::from_value(value).map_err(|error| Status::bad_request(error.to_string()))?;
         settings.check().map_err(Status::bad_request)?;
-        if settings == of(&view) || process.replica.propose(put(&view, &settings)).await?.is_ok() {
+        if settings == of(&view) || replica.propose(put(&view, &settings)).await?.is_ok() {
             return Ok(settings);
         }
     }

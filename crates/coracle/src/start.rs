@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::identity::Identity;
-use crate::member::{Member, Site};
+use crate::member::{Member, Process};
 use crate::seat::Seat;
 use crate::tls::random_token;
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, ErrorKind, http, join, settings};
@@ -99,7 +99,7 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
             Arc::new(Privileged::new(helpers))
         };
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
-        let site = Arc::new(Site {
+        let process = Arc::new(Process {
             #[cfg(target_os = "linux")]
             privileged,
             settings: options,
@@ -121,25 +121,25 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
             failure: Arc::default(),
             orders: (orders, tokio::sync::Mutex::new(taken)),
         });
-        if let Some(directory) = &site.settings.data_dir {
-            site.logs.keep_in(&directory.join("logs"))?;
+        if let Some(directory) = &process.settings.data_dir {
+            process.logs.keep_in(&directory.join("logs"))?;
         }
-        site.connect(address)?;
-        start_members(site, listeners).await
+        process.connect(address)?;
+        start_members(process, listeners).await
     })
 }
 
 /// Starts the members of a process: first their brains, and their other parts once the cluster can be used.
-async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Cluster, Error> {
+async fn start_members(process: Arc<Process>, mut listeners: Listeners) -> Result<Cluster, Error> {
     let mut members = BTreeMap::new();
     // After a failure the caller may try again at once, and needs the directory and the address for that.
-    if let Err(error) = begin(&site, &mut members, &mut listeners) {
-        site.shutdown.cancel();
-        join_all(members.into_values().map(|member| member.stop(&site))).await;
+    if let Err(error) = begin(&process, &mut members, &mut listeners) {
+        process.shutdown.cancel();
+        join_all(members.into_values().map(|member| member.stop(&process))).await;
         return Err(error);
     }
-    let cluster = Cluster::new(Arc::clone(&site), members);
-    if let Err(error) = complete(&site, &cluster, listeners).await {
+    let cluster = Cluster::new(Arc::clone(&process), members);
+    if let Err(error) = complete(&process, &cluster, listeners).await {
         cluster.shutdown().await;
         return Err(error);
     }
@@ -147,33 +147,33 @@ async fn start_members(site: Arc<Site>, mut listeners: Listeners) -> Result<Clus
 }
 
 /// Starts each member's brain. After a failure, `members` holds the running members.
-fn begin(site: &Site, members: &mut BTreeMap<MemberId, Member>, listeners: &mut Listeners) -> Result<(), Error> {
-    for id in site.members() {
-        let member = Member::begin(site, id, listeners.get(&id).map(|(_, address)| *address))?;
+fn begin(process: &Process, members: &mut BTreeMap<MemberId, Member>, listeners: &mut Listeners) -> Result<(), Error> {
+    for id in process.members() {
+        let member = Member::begin(process, id, listeners.get(&id).map(|(_, address)| *address))?;
         let member = members.entry(id).or_insert(member);
         // This member can answer nothing before it hears its remote peers.
-        if site.peers.network().is_some()
+        if process.peers.network().is_some()
             && let Some((listener, address)) = listeners.remove(&id)
         {
-            member.serve(site, listener, address)?;
+            member.serve(process, listener, address)?;
         }
     }
     Ok(())
 }
 
 /// Waits for the bootstrap, and starts all other parts of the members.
-async fn complete(site: &Site, cluster: &Cluster, mut listeners: Listeners) -> Result<(), Error> {
-    cluster.until_bootstrapped(site.settings.start_timeout.unwrap_or(START_WAIT)).await?;
+async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners) -> Result<(), Error> {
+    cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT)).await?;
     cluster.list_members().await?;
-    let asked = &site.settings.cluster_settings;
+    let asked = &process.settings.cluster_settings;
     if !asked.is_empty() {
         let asked = serde_json::to_vec(asked).unwrap_or_default();
-        settings::change(&cluster.process(), &asked).await.map_err(|status| Error::api(&status))?;
+        settings::change(&cluster.server().replica, &asked).await.map_err(|status| Error::api(&status))?;
     }
-    for id in site.members() {
+    for id in process.members() {
         cluster.complete(id, listeners.remove(&id)).await?;
     }
-    fake_nodes::make(&site.settings, &cluster.process()).await
+    fake_nodes::make(&process.settings, &cluster.server().api).await
 }
 
 /// Whether the bootstrap has created the objects that members and nodes read at their start. The cluster is then usable. The list of members
@@ -318,11 +318,11 @@ mod tests {
     #[tokio::test]
     async fn the_first_start_waits_for_the_service_of_the_dns_because_nodes_read_its_address_once() {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-        let mut store = Store::restore(StoreOptions::default(), &cluster.process().view().snapshot()).unwrap();
+        let mut store = Store::restore(StoreOptions::default(), &cluster.server().replica.view().snapshot()).unwrap();
         assert!(is_bootstrapped(&store.view()));
         let writes = vec![Write::Delete { key: ObjectKey::new(SERVICES, "kube-system", "kube-dns") }];
         let transactions = vec![Transaction { writes, ..Transaction::default() }];
-        store.apply(1, &Entry { time: cluster.process().now().wall, transactions });
+        store.apply(1, &Entry { time: cluster.server().replica.now().wall, transactions });
         assert!(!is_bootstrapped(&store.view()));
         cluster.shutdown().await;
     }

@@ -20,11 +20,11 @@ use http::Response;
 use http::request::Parts;
 use serde_json::Value;
 
+use crate::http::HttpServer;
 use crate::http::Outside;
 use crate::http::fair::StreamPlace;
 use crate::logs::{Instance, LogQuery, LogStore};
 use crate::peers::Network;
-use crate::process::Process;
 
 /// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing gets bytes.
 const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
@@ -32,19 +32,19 @@ const BASE64_LOG: &str = "base64.binary.k8s.io";
 
 /// Connects a client to its tunnel. The body belongs to a proxied request.
 pub(crate) async fn respond(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     tunnel: TunnelSpec,
     websocket: Option<WebSocketUpgrade>,
     (parts, permit): (&Parts, Option<Arc<StreamPlace>>),
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let plane = || Arc::clone(&process.data_plane);
+    let plane = || Arc::clone(&server.api.data_plane);
     let permit = permit.map(|permit| permit as _);
     match tunnel {
         TunnelSpec::Log { pod: (namespace, name, uid), container, options, .. } => {
-            let log = log(process, &namespace, &name, &uid, &container, options)?;
+            let log = log(server, &namespace, &name, &uid, &container, options)?;
             match websocket {
-                Some(websocket) => in_messages(websocket, log, process.access.requests.limits().stall, permit),
+                Some(websocket) => in_messages(websocket, log, server.access.requests.limits().stall, permit),
                 None => Ok(text(log)),
             }
         }
@@ -61,11 +61,11 @@ pub(crate) async fn respond(
         TunnelSpec::Proxy { namespace, resource, name, port, https, .. } => {
             let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
             let target = proxy::Target { namespace, resource, name, port, https, client, permit };
-            proxy::respond(&process.data_plane, target, parts, body).await
+            proxy::respond(&server.api.data_plane, target, parts, body).await
         }
         TunnelSpec::Aggregated { backend, user, body } => {
             let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
-            let (extensions, plane) = (&process.extensions, &process.data_plane);
+            let (extensions, plane) = (&server.api.extensions, &server.api.data_plane);
             let server = extensions.server(backend)?;
             Box::pin(extensions.client.pass_on(plane, &server, (&user, client), (parts, body), permit)).await
         }
@@ -74,10 +74,10 @@ pub(crate) async fn respond(
 }
 
 /// The remote member that must serve a tunnel, if any. A proxied request needs none, because the Dialer reaches a pod from every member.
-pub(crate) fn elsewhere(process: &Process, tunnel: &TunnelSpec) -> Option<(Arc<Network>, MemberId)> {
+pub(crate) fn elsewhere(server: &HttpServer, tunnel: &TunnelSpec) -> Option<(Arc<Network>, MemberId)> {
     match tunnel {
         TunnelSpec::Log { node, .. } | TunnelSpec::PortForward { node, .. } | TunnelSpec::Session { node, .. } => {
-            process.peers.elsewhere(node)
+            server.api.peers.elsewhere(node)
         }
         _ => None,
     }
@@ -85,7 +85,7 @@ pub(crate) fn elsewhere(process: &Process, tunnel: &TunnelSpec) -> Option<(Arc<N
 
 /// The log of a container as text, chunk by chunk.
 fn log(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     namespace: &str,
     name: &str,
     uid: &Uid,
@@ -94,18 +94,18 @@ fn log(
 ) -> Result<Body, Status> {
     let previous = options.previous;
     let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
-    if query.instance == Instance::Previous && is_waiting(process, namespace, name, container) {
+    if query.instance == Instance::Previous && is_waiting(server, namespace, name, container) {
         // Between two runs the newest instance is the one before the next.
         query.instance = Instance::Ended(1);
     }
-    let Some(reader) = LogStore::read(&process.logs, query.clone(), process.now()) else {
+    let Some(reader) = LogStore::read(&server.logs, query.clone(), server.replica.now()) else {
         if previous || query.instance != Instance::Current {
             let message = format!("previous terminated container {container:?} in pod {name:?} not found");
             return Err(Status::bad_request(message));
         }
         return Ok(Body::empty()); // it has not written anything yet
     };
-    let shutdown = process.shutdown.clone();
+    let shutdown = server.replica.shutdown.clone();
     let pieces = stream::unfold((reader, shutdown), |(mut reader, shutdown)| async move {
         let piece = tokio::select! {
             piece = reader.next() => piece?,
@@ -141,8 +141,8 @@ fn text(body: Body) -> Response<Body> {
 }
 
 /// Whether a container waits to be started again.
-fn is_waiting(process: &Process, namespace: &str, name: &str, container: &str) -> bool {
-    let view = process.view();
+fn is_waiting(server: &HttpServer, namespace: &str, name: &str, container: &str) -> bool {
+    let view = server.replica.view();
     let Some(pod) = view.object(&ObjectKey::new(PODS, namespace, name)) else { return false };
     let status = &pod.value(None)["status"];
     ["initContainerStatuses", "containerStatuses"]

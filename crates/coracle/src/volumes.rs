@@ -16,8 +16,8 @@ use futures_util::stream;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::ClusterBuilder;
 use crate::claims::{self, VOLUMES};
-use crate::member::{Member, Site};
 use crate::reconciler::{Reconciler, Requeue};
 
 /// The folders of one node.
@@ -34,14 +34,21 @@ pub(crate) struct Folders {
 }
 
 impl Folders {
-    pub(crate) fn new(site: &Site, member: &Member) -> Self {
+    pub(crate) fn new(
+        reconciler: Reconciler,
+        node: String,
+        directory: Option<PathBuf>,
+        settings: &ClusterBuilder,
+    ) -> Self {
+        #[cfg(not(feature = "docker"))]
+        let _ = settings;
         Self {
-            reconciler: member.process.reconciler(),
-            node: site.name_of(member.id),
-            directory: site.directory_of(member.id).map(|directory| directory.path().to_owned()),
+            reconciler,
+            node,
+            directory,
             temporary: OnceLock::new(),
             #[cfg(feature = "docker")]
-            docker: site.settings.docker.clone(),
+            docker: settings.docker.clone(),
         }
     }
 

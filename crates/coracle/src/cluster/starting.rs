@@ -28,21 +28,21 @@ async fn fill(cluster: &Cluster) -> String {
 }
 
 /// The status and the body of a GET. An empty token is an anonymous client.
-async fn get(process: &Arc<Process>, token: &str, uri: &str) -> (u16, String) {
+async fn get(server: &Arc<HttpServer>, token: &str, uri: &str) -> (u16, String) {
     let mut request = http::Request::get(uri);
     if !token.is_empty() {
         request = request.header("authorization", format!("Bearer {token}"));
     }
-    let answer = crate::http::router(Arc::clone(process)).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    let answer = crate::http::router(Arc::clone(server)).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     let code = answer.status().as_u16();
     (code, String::from_utf8_lossy(&answer.into_body().collect().await.unwrap().to_bytes()).into_owned())
 }
 
 /// Asks for the ConfigMap in every way. Each answer must have it, or tell the client to try again.
-async fn is_found(process: &Arc<Process>, tokens: [&str; 2]) -> bool {
+async fn is_found(server: &Arc<HttpServer>, tokens: [&str; 2]) -> bool {
     let ways = ["/kept", "", "?resourceVersion=0", "/kept?resourceVersion=0"];
     let asked = tokens.into_iter().flat_map(|token| ways.map(|way| (token, way))).map(|(token, way)| async move {
-        let (code, body) = get(process, token, &format!("/api/v1/namespaces/default/configmaps{way}")).await;
+        let (code, body) = get(server, token, &format!("/api/v1/namespaces/default/configmaps{way}")).await;
         assert!(matches!(code, 503 | 504) || (code == 200 && body.contains("kept")), "{way:?}: {code} {body}");
         code == 200
     });
@@ -56,16 +56,16 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
     let reader = fill(&cluster).await;
     cluster.member(1).stop().await;
     for _ in 0..5 {
-        let member = Member::begin(&cluster.site, MemberId(1), None).unwrap();
+        let member = Member::begin(&cluster.process, MemberId(1), None).unwrap();
         // The client begins when the member first takes itself for the only one, because it then skips the read barrier.
         let alone = async {
-            while member.process.replica.readiness().needs_barrier() {
+            while member.server.replica.readiness().needs_barrier() {
                 tokio::task::yield_now().await;
             }
         };
         tokio::time::timeout(Duration::from_mins(1), alone).await.unwrap();
-        assert!(is_found(&member.process, [cluster.token(), &reader]).await);
-        member.stop(&cluster.site).await;
+        assert!(is_found(&member.server, [cluster.token(), &reader]).await);
+        member.stop(&cluster.process).await;
     }
     cluster.shutdown().await;
 }
@@ -77,19 +77,19 @@ async fn a_member_that_has_not_heard_a_leader_since_its_start_answers_nothing_fr
     for id in 1..=3 {
         cluster.member(id).stop().await;
     }
-    let first = Member::begin(&cluster.site, MemberId(1), None).unwrap();
-    assert!(!is_found(&first.process, [cluster.token(), &reader]).await);
+    let first = Member::begin(&cluster.process, MemberId(1), None).unwrap();
+    assert!(!is_found(&first.server, [cluster.token(), &reader]).await);
     let own_routes = ["/coracle/v1/settings", "/coracle/v1/tokens"].map(|uri| (cluster.token(), uri));
     for (token, uri) in own_routes.into_iter().chain([("", "/version"), ("", "/readyz")]) {
-        let (code, body) = get(&first.process, token, uri).await;
+        let (code, body) = get(&first.server, token, uri).await;
         assert!(code >= 500, "{uri}: {code} {body}");
     }
     for (token, uri) in [("", "/livez"), (cluster.token(), "/version"), (cluster.token(), "/coracle/v1/members")] {
-        assert_eq!(get(&first.process, token, uri).await.0, 200, "{uri}");
+        assert_eq!(get(&first.server, token, uri).await.0, 200, "{uri}");
     }
-    let second = Member::begin(&cluster.site, MemberId(2), None).unwrap();
-    first.process.views.clone().wait_for(crate::start::is_bootstrapped).await.unwrap();
-    assert!(is_found(&first.process, [cluster.token(), &reader]).await);
-    join_all([first, second].map(|member| member.stop(&cluster.site))).await;
+    let second = Member::begin(&cluster.process, MemberId(2), None).unwrap();
+    first.server.replica.views.clone().wait_for(crate::start::is_bootstrapped).await.unwrap();
+    assert!(is_found(&first.server, [cluster.token(), &reader]).await);
+    join_all([first, second].map(|member| member.stop(&cluster.process))).await;
     cluster.shutdown().await;
 }

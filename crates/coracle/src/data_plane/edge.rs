@@ -6,20 +6,20 @@ use std::sync::Arc;
 use coracle_network::ingress::{self, IngressOptions, IngressTls};
 use coracle_network::{Opens, dns, services};
 
-use crate::member::{Member, Site};
+use crate::member::{Member, Process};
 use crate::{Error, ErrorKind, tls};
 
 /// The host that the certificate for hosts without one names. No client trusts it, and no host has the name.
 const DEFAULT_HOST: &str = "ingress.coracle.invalid";
 
 /// Returns the address of the DNS, if this member serves it on the machine.
-pub(super) async fn start(site: &Site, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
-    let (settings, plane) = (&site.settings, Arc::clone(&member.process.data_plane));
-    let opens = if site.is_single() { Opens::Always } else { Opens::WhileLeading };
+pub(super) async fn start(process: &Process, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
+    let (settings, plane) = (&process.settings, Arc::clone(&member.api.data_plane));
+    let opens = if process.is_single() { Opens::Always } else { Opens::WhileLeading };
     if let Some(address) = settings.node_ports() {
         member.spawn(
             "the ports of Services",
-            services::serve(Arc::clone(&plane), address, opens, Arc::clone(&site.open_ports)),
+            services::serve(Arc::clone(&plane), address, opens, Arc::clone(&process.open_ports)),
         );
     }
     let options = IngressOptions { http: settings.ingress_http, https: settings.ingress_https };
@@ -30,7 +30,7 @@ pub(super) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
     }
     #[cfg(target_os = "linux")]
     if settings.host_network {
-        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&site.privileged));
+        let holding = coracle_network::host_network::hold(Arc::clone(&plane), Arc::clone(&process.privileged));
         member.spawn("the host's network", holding);
     } else {
         #[cfg(feature = "docker")]
@@ -39,7 +39,7 @@ pub(super) async fn start(site: &Site, member: &mut Member) -> Result<Option<Soc
         }
     }
     // Members of one process would want the same address: the first has it.
-    let Some(address) = settings.dns_address.filter(|_| Some(member.id) == site.members().next()) else {
+    let Some(address) = settings.dns_address.filter(|_| Some(member.id) == process.members().next()) else {
         return Ok(None);
     };
     let failed = |source| Error::new(ErrorKind::Listen, format!("cannot serve the DNS at {address}")).because(source);

@@ -11,42 +11,39 @@ use coracle_controllers::Watch;
 use coracle_store::View;
 use futures_util::stream;
 
-use crate::process::Process;
-use crate::reconciler::Requeue;
+use crate::api_server::ApiServer;
+use crate::reconciler::{Reconciler, Requeue};
 
 /// Runs until the member stops. Without an APIService it has no timer.
-pub(crate) async fn check(process: Arc<Process>) {
-    let checker = Mutex::new(Checker::new(Arc::clone(&process.options)));
+pub(crate) async fn check(api: Arc<ApiServer>, reconciler: Reconciler) {
+    let checker = Mutex::new(Checker::new(Arc::clone(&api.options)));
     let all = |view: &View, _: &Object| view.list(&API_SERVICES, None).map(|one| one.key().clone()).collect();
     let watches = [Watch::own(API_SERVICES), Watch::of(SERVICES, all), Watch::of(ENDPOINT_SLICES, all)];
-    process
-        .reconciler()
-        .run("apiservice-availability", &watches, stream::empty(), |key| reconcile(&process, &checker, key))
-        .await;
+    reconciler.run("apiservice-availability", &watches, stream::empty(), |key| reconcile(&api, &checker, key)).await;
 }
 
-async fn reconcile(process: &Process, checker: &Mutex<Checker>, key: ObjectKey) -> Requeue {
+async fn reconcile(api: &ApiServer, checker: &Mutex<Checker>, key: ObjectKey) -> Requeue {
     let checker = || checker.lock().unwrap_or_else(PoisonError::into_inner);
-    let step = || checker().step(&process.view(), &key.name, process.now());
+    let step = || checker().step(&api.replica.view(), &key.name, api.replica.now());
     let (probe, mut write) = step();
     if let Some(probe) = probe {
         let get = |path: &str| {
             let request = Request::new(Method::Get, path, Probe::user());
-            process.ask_aggregated(probe.backend.clone(), request, Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX)
+            api.ask_aggregated(probe.backend.clone(), request, Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX)
         };
         let outcome = get(&probe.path).await;
         let index =
             if outcome.as_ref().is_ok_and(Response::is_success) { get(Probe::OPENAPI).await.ok() } else { None };
-        checker().answered(&probe, outcome, process.now());
+        checker().answered(&probe, outcome, api.replica.now());
         if let Some(index) = index {
             checker().described(&probe, &index);
         }
         write = step().1;
     }
-    if let Some(write) = write.filter(|_| *process.replica.leads.borrow())
-        && !process.respond(write).await.is_success()
+    if let Some(write) = write.filter(|_| *api.replica.leads.borrow())
+        && !api.respond(write).await.is_success()
     {
         return Requeue::Retry;
     }
-    checker().rest(&key.name, process.now()).map_or(Requeue::OnChange, Requeue::After)
+    checker().rest(&key.name, api.replica.now()).map_or(Requeue::OnChange, Requeue::After)
 }

@@ -11,35 +11,35 @@ use coracle_controllers::Watch;
 use coracle_engine::Answer;
 use futures_util::stream;
 
-use crate::process::Process;
-use crate::reconciler::Requeue;
+use crate::api_server::ApiServer;
+use crate::reconciler::{Reconciler, Requeue};
 
 /// Runs until the member stops. It has one key, because one sweep covers all servers.
-pub(crate) async fn run(process: Arc<Process>) {
+pub(crate) async fn run(api: Arc<ApiServer>, reconciler: Reconciler) {
     let watches = [API_SERVICES, NAMESPACES].map(|on| Watch::of(on, |_, _| vec![ObjectKey::new(API_SERVICES, "", "")]));
     let reconcile = |_| async {
-        let Some(rest) = sweep(&process).await else { return Requeue::OnChange };
+        let Some(rest) = sweep(&api).await else { return Requeue::OnChange };
         tokio::time::sleep(Sweep::PAUSE).await;
         Requeue::After(rest.saturating_sub(Sweep::PAUSE))
     };
-    process.reconciler().run("aggregator-sweep", &watches, stream::empty(), reconcile).await;
+    reconciler.run("aggregator-sweep", &watches, stream::empty(), reconcile).await;
 }
 
 /// Returns the time to the next sweep, where one is needed.
-async fn sweep(process: &Process) -> Option<Duration> {
-    if !*process.replica.leads.borrow() {
+async fn sweep(api: &ApiServer) -> Option<Duration> {
+    if !*api.replica.leads.borrow() {
         return None;
     }
     // In the old view of a deposed leader, a namespace may be terminating that exists anew.
-    if process.view().count(&API_SERVICES, None) > 0 && process.replica.read().await.is_err() {
+    if api.replica.view().count(&API_SERVICES, None) > 0 && api.replica.read().await.is_err() {
         return Some(Sweep::PAUSE);
     }
-    let mut sweep = Sweep::new(&process.options, process.view(), process.now().wall)?;
+    let mut sweep = Sweep::new(&api.options, api.replica.view(), api.replica.now().wall)?;
     while let Some(request) = sweep.request() {
-        let response = match process.answer(request.clone(), None).await {
+        let response = match api.answer(request.clone(), None).await {
             Answer::Response(response) => Ok(response),
             Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }) => {
-                process.ask_aggregated(backend, request, Sweep::TIMEOUT, Sweep::ANSWER_BYTES_MAX).await
+                api.ask_aggregated(backend, request, Sweep::TIMEOUT, Sweep::ANSWER_BYTES_MAX).await
             }
             _ => Err("the APIService changed during the sweep".to_owned()),
         };

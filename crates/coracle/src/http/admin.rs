@@ -19,9 +19,10 @@ use serde_json::{Value, json};
 use super::request_body::RequestBody;
 use super::{body, method, passed_headers, query, upload};
 use crate::attendance::{CONTROL_PLANE_ROLE, WORKER_ROLE};
+use crate::http::HttpServer;
 use crate::join::{self, CA_PATH, JOIN_PATH};
-use crate::process::{Order, Process};
 use crate::settings;
+use crate::supervisor::Order;
 
 /// Users of this group may do everything. Routes that grant equal power require this group, regardless of roles.
 const MASTERS: &str = "system:masters";
@@ -39,14 +40,14 @@ const DAYS_MAX: i64 = 3650;
 /// How long a scrape waits for the control plane. The other metrics matter most when it is stuck.
 const STATISTICS_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 
-async fn statistics(process: &Process) -> Option<coracle_engine::Statistics> {
+async fn statistics(server: &HttpServer) -> Option<coracle_engine::Statistics> {
     let (reply, statistics) = tokio::sync::oneshot::channel();
-    process.replica.brain.try_send(crate::brain::Message::Statistics(reply));
+    server.replica.brain.try_send(crate::brain::Message::Statistics(reply));
     tokio::time::timeout(STATISTICS_WAIT, statistics).await.ok()?.ok()
 }
 
 pub(super) async fn serve(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     parts: &Parts,
     path: &str,
     user: &UserInfo,
@@ -54,92 +55,92 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, Status> {
     let mut request = Request::new(method(&parts.method)?, path, user.clone());
     request.headers = passed_headers(&parts.headers);
-    let check = || check_path(&process.options, &process.view(), &request);
-    if !process.replica.is_current() && (!WITHOUT_STATE.contains(&path) || check().is_err()) {
-        process.replica.read().await?;
+    let check = || check_path(&server.api.options, &server.replica.view(), &request);
+    if !server.replica.is_current() && (!WITHOUT_STATE.contains(&path) || check().is_err()) {
+        server.replica.read().await?;
     }
     let user = check()?;
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
-            let (plane, peers) = (statistics(process).await, process.peers.network().map(|network| &network.traffic));
-            let text = process.metrics.text((&process.options, &process.view()), plane, peers);
+            let (plane, peers) = (statistics(server).await, server.api.peers.network().map(|network| &network.traffic));
+            let text = server.metrics.text((&server.api.options, &server.replica.view()), plane, peers);
             let mut response = coracle_api::Response::text(200, text);
             response.headers =
                 vec![("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8".into())];
             Ok(body::plain(response))
         }
         ("/coracle/v1/images", &Method::GET) if parts.uri.query().is_some() => {
-            let (name, process) = (name(parts)?, Arc::clone(process));
-            let found = tokio::task::spawn_blocking(move || process.images.inspect(&name)).await;
+            let (name, server) = (name(parts)?, Arc::clone(server));
+            let found = tokio::task::spawn_blocking(move || server.images.inspect(&name)).await;
             let found = found.map_err(|error| Status::internal(format!("the image was not read: {error}")))??;
             Ok(json_response(&json!(found)))
         }
         ("/coracle/v1/images", &Method::GET) => {
-            let mut images = process.images.list()?;
-            images.extend(process.images.list_containers().await);
+            let mut images = server.images.list()?;
+            images.extend(server.images.list_containers().await);
             Ok(json_response(&json!({ "images": images })))
         }
         ("/coracle/v1/images", &Method::PUT) => {
-            Ok(json_response(&json!(upload::image(process, name(parts)?, body.take()).await?)))
+            Ok(json_response(&json!(upload::image(server, name(parts)?, body.take()).await?)))
         }
         ("/coracle/v1/images", &Method::DELETE) => {
-            process.images.remove(&name(parts)?)?;
+            server.images.remove(&name(parts)?)?;
             Ok(json_response(&json!({})))
         }
-        ("/coracle/v1/ports", &Method::GET) => Ok(json_response(&json!({ "tcp": process.program.open_ports.tcp() }))),
-        ("/coracle/v1/members", &Method::GET) => Ok(json_response(&members(process).await)),
+        ("/coracle/v1/ports", &Method::GET) => Ok(json_response(&json!({ "tcp": server.open_ports.tcp() }))),
+        ("/coracle/v1/members", &Method::GET) => Ok(json_response(&members(server).await)),
         ("/coracle/v1/members/transfer-leader", &Method::POST) => {
-            transfer_lead(process, parts).await?;
+            transfer_lead(server, parts).await?;
             Ok(json_response(&json!({})))
         }
         ("/coracle/v1/members/remove", &Method::POST) => {
-            change_member(process, parts, Wants::Removed).await?;
+            change_member(server, parts, Wants::Removed).await?;
             Ok(json_response(&json!({})))
         }
         ("/coracle/v1/members/promote", &Method::POST) => {
-            change_member(process, parts, Wants::Voter).await?;
+            change_member(server, parts, Wants::Voter).await?;
             Ok(json_response(&json!({})))
         }
-        ("/coracle/v1/members/meet", &Method::POST) => Ok(json_response(&meet(process, parts).await?)),
-        ("/coracle/v1/members/stop", &Method::POST) => stop_member(process, parts, &user).await,
+        ("/coracle/v1/members/meet", &Method::POST) => Ok(json_response(&meet(server, parts).await?)),
+        ("/coracle/v1/members/stop", &Method::POST) => stop_member(server, parts, &user).await,
         ("/coracle/v1/members/start", &Method::POST) => {
-            let member = named_member(&process.view(), parts)?;
-            order(process, Order::Start(member.id), &member)?;
+            let member = named_member(&server.replica.view(), parts)?;
+            order(server, Order::Start(member.id), &member)?;
             Ok(json_response(&json!({})))
         }
         ("/coracle/v1/tokens", &Method::POST) => {
-            if process.access.gate.is_none() {
+            if server.access.gate.is_none() {
                 let message = "no other machine can join this cluster: it is in memory, or its members share a process";
                 return Err(Status::bad_request(message));
             }
             check_is_master(&user, "a joining machine gets the cluster's keys")?;
-            let body = body.read(process, USER_BYTES_MAX).await?;
+            let body = body.read(server, USER_BYTES_MAX).await?;
             let asked = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
-            Ok(json_response(&join::create(process, &asked).await?))
+            Ok(json_response(&join::create(&server.api, &server.access.authority.certificate, &asked).await?))
         }
-        ("/coracle/v1/tokens", &Method::GET) => Ok(json_response(&join::list(process))),
+        ("/coracle/v1/tokens", &Method::GET) => Ok(json_response(&join::list(&server.api))),
         ("/coracle/v1/tokens", &Method::DELETE) => {
             let pairs = query(parts.uri.query().unwrap_or_default());
             let id = pairs.iter().find(|(key, _)| key == "id").map_or("", |(_, value)| value);
-            join::revoke(process, id).await?;
+            join::revoke(&server.api, id).await?;
             Ok(json_response(&json!({})))
         }
-        ("/coracle/v1/settings", &Method::GET) => Ok(json_response(&json!(settings::of(&process.view())))),
+        ("/coracle/v1/settings", &Method::GET) => Ok(json_response(&json!(settings::of(&server.replica.view())))),
         ("/coracle/v1/settings", &Method::PUT) => {
-            let body = body.read(process, USER_BYTES_MAX).await?;
-            Ok(json_response(&json!(settings::change(process, &body).await?)))
+            let body = body.read(server, USER_BYTES_MAX).await?;
+            Ok(json_response(&json!(settings::change(&server.replica, &body).await?)))
         }
         ("/coracle/v1/users", &Method::POST) => {
-            let body = body.read(process, USER_BYTES_MAX).await?;
-            Ok(json_response(&sign_user(process, &user, &body)?))
+            let body = body.read(server, USER_BYTES_MAX).await?;
+            Ok(json_response(&sign_user(server, &user, &body)?))
         }
         ("/coracle/v1/snapshot", &Method::POST) => {
-            let body = body.read(process, USER_BYTES_MAX).await?;
-            snapshot(process, &user, &body).await
+            let body = body.read(server, USER_BYTES_MAX).await?;
+            snapshot(server, &user, &body).await
         }
         ("/coracle/v1/shutdown", &Method::POST) => {
             tracing::info!(user = user.name, "asked to stop");
-            stop_soon(process);
+            stop_soon(server);
             Ok(json_response(&json!({})))
         }
         (
@@ -164,20 +165,20 @@ pub(super) async fn serve(
 }
 
 /// Answers a joining machine, which asks for the cluster's authority and for admission. These routes need no user.
-pub(super) async fn let_in(process: &Process, parts: &Parts, asked: &[u8]) -> Result<Response<Body>, Status> {
+pub(super) async fn let_in(server: &HttpServer, parts: &Parts, asked: &[u8]) -> Result<Response<Body>, Status> {
     match (parts.uri.path(), &parts.method) {
         (CA_PATH, &Method::GET) => {
-            let mut response = coracle_api::Response::text(200, process.access.authority.certificate.clone());
+            let mut response = coracle_api::Response::text(200, server.access.authority.certificate.clone());
             response.headers = vec![("content-type", "application/pem-certificate-chain".into())];
             Ok(body::plain(response))
         }
         (JOIN_PATH, &Method::POST) => {
-            let Some(gate) = &process.access.gate else {
+            let Some(gate) = &server.access.gate else {
                 let message =
                     "this cluster cannot have other machines: it is in memory, or its members share a process";
                 return Err(Status::bad_request(message));
             };
-            let admission = gate.admit(process, asked).await?;
+            let admission = gate.admit(&server.api, asked).await?;
             Ok(json_response(&json!(admission)))
         }
         _ => Err(Status::method_not_allowed()),
@@ -185,18 +186,18 @@ pub(super) async fn let_in(process: &Process, parts: &Parts, asked: &[u8]) -> Re
 }
 
 /// The list of members, and how those stand that run.
-async fn members(process: &Process) -> Value {
-    let view = process.view();
+async fn members(server: &HttpServer) -> Value {
+    let view = server.replica.view();
     let cluster = ClusterRecord::of(&view);
-    let members = process.member_records().into_iter().map(|record| {
+    let members = server.api.member_records().into_iter().map(|record| {
         let level = cluster.levels.get(&record.id).copied();
-        member(process, record, level)
+        member(server, record, level)
     });
     json!({ "members": futures_util::future::join_all(members).await, "featureLevel": cluster.feature_level })
 }
 
-async fn member(process: &Process, record: MemberRecord, level: Option<u32>) -> Value {
-    let report = process.peers.report(record.id).await;
+async fn member(server: &HttpServer, record: MemberRecord, level: Option<u32>) -> Value {
+    let report = server.api.peers.report(record.id).await;
     let (status, version) = report.map_or((None, None), |report| (Some(report.status), Some(report.version)));
     json!({
         "id": record.id, "name": record.name, "addresses": record.addresses, "wants": record.wants,
@@ -205,10 +206,10 @@ async fn member(process: &Process, record: MemberRecord, level: Option<u32>) -> 
 }
 
 /// Looks for other members at the address that a user gave in the query.
-async fn meet(process: &Process, parts: &Parts) -> Result<Value, Status> {
+async fn meet(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
     let pairs = query(parts.uri.query().unwrap_or_default());
     let address = pairs.iter().find(|(key, _)| key == "address").map(|(_, value)| value.as_str()).unwrap_or_default();
-    let Some(network) = process.peers.network() else {
+    let Some(network) = server.api.peers.network() else {
         return Err(Status::bad_request("the members of this cluster share a process, so they need no new addresses"));
     };
     let met = network.meet(address).await.map_err(|why| {
@@ -219,9 +220,9 @@ async fn meet(process: &Process, parts: &Parts) -> Result<Value, Status> {
 }
 
 /// Changes a member's desired role. The leader then changes the Raft group.
-async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result<(), Status> {
+async fn change_member(server: &HttpServer, parts: &Parts, wants: Wants) -> Result<(), Status> {
     for _ in 0..CHANGE_TRIES {
-        let view = process.view();
+        let view = server.replica.view();
         let mut record = named_member(&view, parts)?;
         if wants == Wants::Removed && MemberRecord::all(&view).iter().filter(|other| stays(other)).count() == 1 {
             return Err(Status::bad_request("the last member of a cluster cannot be removed"));
@@ -229,38 +230,38 @@ async fn change_member(process: &Process, parts: &Parts, wants: Wants) -> Result
         record.wants = wants;
         let gone = || Status::bad_request(format!("member {} was removed already", record.id.0));
         let transaction = record.update(&view).ok_or_else(gone)?;
-        if process.replica.propose(transaction).await?.is_ok() {
+        if server.replica.propose(transaction).await?.is_ok() {
             tracing::info!(member = record.id.0, ?wants, "a member's role is changed");
-            return follow_with_node(process, &record).await;
+            return follow_with_node(server, &record).await;
         }
     }
     Err(Status::failure(409, Some(Reason::Conflict), "other clients keep changing the member; try again"))
 }
 
 /// Stops this process once another member leads, so that the client gets its answer first.
-fn stop_soon(process: &Arc<Process>) {
-    let process = Arc::clone(process);
+fn stop_soon(server: &Arc<HttpServer>) {
+    let server = Arc::clone(server);
     tokio::spawn(async move {
-        process.replica.hand_over().await;
-        process.program.shutdown.cancel();
+        server.replica.hand_over().await;
+        server.supervisor.stop_process();
     });
 }
 
 /// Stops a member. The embedding program stops a local one, and a remote one gets a shutdown request.
-async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> Result<Response<Body>, Status> {
-    let member = named_member(&process.view(), parts)?;
-    let Some(network) = process.peers.network() else {
+async fn stop_member(server: &Arc<HttpServer>, parts: &Parts, user: &UserInfo) -> Result<Response<Body>, Status> {
+    let member = named_member(&server.replica.view(), parts)?;
+    let Some(network) = server.api.peers.network() else {
         // Without a running member, no request could start one or end the process.
-        let runs_beside = |other: &MemberRecord| other.id != member.id && !process.peers.is_away(other.id);
-        if !MemberRecord::all(&process.view()).iter().any(runs_beside) {
+        let runs_beside = |other: &MemberRecord| other.id != member.id && !server.api.peers.is_away(other.id);
+        if !MemberRecord::all(&server.replica.view()).iter().any(runs_beside) {
             let id = member.id.0;
             return Err(Status::bad_request(format!("member {id} is the last one that runs; `coracle down` stops it")));
         }
-        order(process, Order::Stop(member.id), &member)?;
+        order(server, Order::Stop(member.id), &member)?;
         return Ok(json_response(&json!({})));
     };
     if member.id == network.me {
-        stop_soon(process);
+        stop_soon(server);
         return Ok(json_response(&json!({})));
     }
     let shutdown = http::Request::post("/coracle/v1/shutdown").body(());
@@ -269,13 +270,13 @@ async fn stop_member(process: &Arc<Process>, parts: &Parts, user: &UserInfo) -> 
 }
 
 /// Asks the embedding program to stop or start one of its members.
-fn order(process: &Process, order: Order, member: &MemberRecord) -> Result<(), Status> {
-    if process.peers.network().is_some() {
+fn order(server: &HttpServer, order: Order, member: &MemberRecord) -> Result<(), Status> {
+    if server.api.peers.network().is_some() {
         let message = format!("member {} runs on another machine; run `coracle up` on {}", member.id.0, member.name);
         return Err(Status::bad_request(message));
     }
-    process
-        .program
+    server
+        .supervisor
         .orders
         .try_send(order)
         .map_err(|_| Status::bad_request("the program does not stop or start its members"))
@@ -286,7 +287,7 @@ fn stays(record: &MemberRecord) -> bool {
 }
 
 /// Deletes the node of a removed member, so that its pods are replaced. The node of a promoted member gets its new role.
-async fn follow_with_node(process: &Process, member: &MemberRecord) -> Result<(), Status> {
+async fn follow_with_node(server: &HttpServer, member: &MemberRecord) -> Result<(), Status> {
     let (user, path) = (UserInfo::admin("system:coracle:members"), format!("/api/v1/nodes/{}", member.name));
     let request = if stays(member) {
         let patch = json!({"metadata": {"labels": {CONTROL_PLANE_ROLE: "", WORKER_ROLE: null}}});
@@ -294,7 +295,7 @@ async fn follow_with_node(process: &Process, member: &MemberRecord) -> Result<()
     } else {
         Request::new(coracle_api::Method::Delete, path, user)
     };
-    match process.respond(request).await.failure() {
+    match server.api.respond(request).await.failure() {
         Some(status) if status.code != 404 => Err(status),
         _ => Ok(()),
     }
@@ -308,9 +309,9 @@ fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {
 }
 
 /// Asks that the member of the query leads.
-async fn transfer_lead(process: &Process, parts: &Parts) -> Result<(), Status> {
-    let member = named_member(&process.view(), parts)?;
-    let sent = process.replica.brain.send(Input::TransferLead(member.id)).await;
+async fn transfer_lead(server: &HttpServer, parts: &Parts) -> Result<(), Status> {
+    let member = named_member(&server.replica.view(), parts)?;
+    let sent = server.replica.brain.send(Input::TransferLead(member.id)).await;
     sent.then_some(()).ok_or_else(|| Status::internal("the member is stopping"))
 }
 
@@ -324,7 +325,7 @@ fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
 }
 
 /// A certificate for a user: `user`, `group`, `days` and the certificate `request` that the user's key signed.
-fn sign_user(process: &Process, client: &UserInfo, body: &[u8]) -> Result<Value, Status> {
+fn sign_user(server: &HttpServer, client: &UserInfo, body: &[u8]) -> Result<Value, Status> {
     let asked: Value = serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?;
     if asked["group"].as_str().is_some_and(|group| group.starts_with("system:")) {
         check_is_master(client, "a group that begins with \"system:\" is reserved for the cluster")?;
@@ -339,7 +340,7 @@ fn sign_user(process: &Process, client: &UserInfo, body: &[u8]) -> Result<Value,
         return Err(Status::bad_request(format!("a certificate is valid for 1 to {DAYS_MAX} days")));
     }
     let request = asked["request"].as_str().unwrap_or_default();
-    let signed = process
+    let signed = server
         .access
         .authority
         .sign_user(request, (user, asked["group"].as_str()), days)
@@ -350,13 +351,13 @@ fn sign_user(process: &Process, client: &UserInfo, body: &[u8]) -> Result<Value,
 
 /// Streams a backup. It contains the cluster's keys, so only `system:masters` may take it. The body may have a `passphrase` to
 /// seal it with.
-async fn snapshot(process: &Arc<Process>, user: &UserInfo, body: &[u8]) -> Result<Response<Body>, Status> {
+async fn snapshot(server: &Arc<HttpServer>, user: &UserInfo, body: &[u8]) -> Result<Response<Body>, Status> {
     check_is_master(user, "a backup has the keys of the cluster")?;
     let asked: Value = match body {
         [] => Value::Null,
         body => serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?,
     };
-    let pieces = process.save(asked["passphrase"].as_str().map(str::to_owned)).await?;
+    let pieces = server.save(asked["passphrase"].as_str().map(str::to_owned)).await?;
     tracing::info!(user = user.name, "a backup is saved");
     let mut response = Response::new(Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -384,11 +385,11 @@ mod tests {
     #[tokio::test]
     async fn only_masters_sign_users_into_groups_of_the_system() {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-        let process = cluster.process();
+        let server = cluster.server();
         let request = CertificateRequest::generate().unwrap().text;
         let sign = |client: &UserInfo, group: &str| {
             let asked = json!({ "user": "joe", "group": group, "request": request }).to_string();
-            sign_user(&process, client, asked.as_bytes()).map_err(|status| status.code)
+            sign_user(&server, client, asked.as_bytes()).map_err(|status| status.code)
         };
         let jane = UserInfo { name: "jane".into(), groups: vec!["admins".into()], ..UserInfo::default() };
         assert_eq!(sign(&jane, MASTERS), Err(403));

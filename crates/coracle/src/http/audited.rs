@@ -10,14 +10,14 @@ use http::request::Parts;
 
 use super::{Outside, body, header, method, query};
 use crate::audit::AuditLog;
-use crate::process::Process;
+use crate::http::HttpServer;
 
 /// The record of a request; none where nothing is to be recorded.
 pub(super) struct Audited(Option<Recording>);
 
 struct Recording {
     log: Arc<AuditLog>,
-    process: Arc<Process>,
+    server: Arc<HttpServer>,
     record: Record,
     /// How the answer begins, where that is known before it is made.
     answered: Option<Answered>,
@@ -27,8 +27,8 @@ struct Recording {
 
 impl Audited {
     /// A request is here, from this user.
-    pub(super) async fn begin(process: &Arc<Process>, parts: &Parts, id: &str, path: &str, user: &UserInfo) -> Self {
-        let Some(log) = &process.access.audit else { return Self(None) };
+    pub(super) async fn begin(server: &Arc<HttpServer>, parts: &Parts, id: &str, path: &str, user: &UserInfo) -> Self {
+        let Some(log) = &server.access.audit else { return Self(None) };
         let Ok(method) = method(&parts.method) else { return Self(None) };
         let mut request = Request::new(method, path, user.clone());
         request.query = query(parts.uri.query().unwrap_or_default());
@@ -37,18 +37,18 @@ impl Audited {
             id: id.to_owned(),
             uri: parts.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
             source: parts.extensions.get::<Outside>().map(|outside| outside.from.to_string()).unwrap_or_default(),
-            received: process.now().wall,
+            received: server.replica.now().wall,
         };
         let Some(mut record) = Record::begin(&log.policy, &request, &arrival) else { return Self(None) };
         log.write(record.line(Stage::RequestReceived, None, arrival.received)).await;
-        let (log, process) = (Arc::clone(log), Arc::clone(process));
-        Self(Some(Recording { log, process, record, answered: None, is_stream: false }))
+        let (log, server) = (Arc::clone(log), Arc::clone(server));
+        Self(Some(Recording { log, server, record, answered: None, is_stream: false }))
     }
 
     /// The whole request is here.
     pub(super) fn arrived(&mut self, request: &Request) {
-        if let Some(Recording { process, record, .. }) = &mut self.0 {
-            record.arrived(&process.options, &process.view(), request);
+        if let Some(Recording { server, record, .. }) = &mut self.0 {
+            record.arrived(&server.api.options, &server.replica.view(), request);
         }
     }
 
@@ -81,7 +81,7 @@ impl Audited {
             (Ok(_), Some(answered)) => answered,
             (Ok(response), None) => Answered::Code(response.status().as_u16(), None),
         };
-        let now = recording.process.now().wall;
+        let now = recording.server.replica.now().wall;
         if recording.is_stream
             && let Ok(response) = answer
         {
@@ -100,16 +100,16 @@ struct Ending(Recording);
 
 impl Drop for Ending {
     fn drop(&mut self) {
-        let now = self.0.process.now().wall;
+        let now = self.0.server.replica.now().wall;
         let line = self.0.record.line(Stage::ResponseComplete, None, now);
         self.0.log.write_now(line);
     }
 }
 
 /// Records a request that failed authentication.
-pub(super) async fn sent_away(process: &Arc<Process>, parts: &Parts, id: &str, status: Status) -> Status {
+pub(super) async fn sent_away(server: &Arc<HttpServer>, parts: &Parts, id: &str, status: Status) -> Status {
     let nobody = UserInfo::default();
-    let mut audited = Audited::begin(process, parts, id, parts.uri.path(), &nobody).await;
+    let mut audited = Audited::begin(server, parts, id, parts.uri.path(), &nobody).await;
     if let Some(recording) = &mut audited.0 {
         let message = "Authentication failed, attempted: bearer";
         recording.answered = Some(Answered::Failed(Status::failure(401, Some(Reason::Unauthorized), message)));

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Certified, Outside, body, passed_headers};
-use crate::process::Process;
+use crate::http::HttpServer;
 
 pub(super) mod files;
 mod sessions;
@@ -37,16 +37,16 @@ pub(super) const BODY_BYTES_MAX: usize = 1024;
 
 /// The user of the session that an `Authorization` header names; `None` for any other credential.
 pub(super) fn authenticate(
-    process: &Process,
+    server: &HttpServer,
     parts: &mut Parts,
     authorization: Option<&str>,
 ) -> Option<Result<UserInfo, Status>> {
     let token = authorization?.strip_prefix("Bearer ")?.strip_prefix(TOKEN_PREFIX)?;
     Some(check_origin(parts).and_then(|()| {
-        let now = process.now().wall;
-        let session = process.access.sessions.find(token, now)?;
+        let now = server.replica.now().wall;
+        let session = server.access.sessions.find(token, now)?;
         if let Some(credential) = &session.credential {
-            let valid = process.access.authenticator.user(Some(credential), &process.view(), now);
+            let valid = server.api.authenticator.user(Some(credential), &server.replica.view(), now);
             valid.inspect_err(|_| session.ended.cancel())?;
         }
         let user = session.user.clone();
@@ -62,16 +62,16 @@ fn check_origin(parts: &Parts) -> Result<(), Status> {
         // Browsers leave the header out of plain reads only.
         None => parts.method == Method::GET && !parts.headers.contains_key(UPGRADE),
     };
-    if is_own && parts.headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin") {
+    if is_own && parts.headers.get("sec-fetch-site").is_none_or(|process| process == "same-origin") {
         return Ok(());
     }
     Err(forbidden("only the dashboard's own origin may use a dashboard session"))
 }
 
 /// Ends the watches, logs and terminals of a session with the session.
-pub(super) fn end_with_session(process: &Process, parts: &Parts, response: Response<Body>) -> Response<Body> {
+pub(super) fn end_with_session(server: &HttpServer, parts: &Parts, response: Response<Body>) -> Response<Body> {
     let Some(session) = parts.extensions.get::<Session>() else { return response };
-    let end = session.end(process.now().wall);
+    let end = session.end(server.replica.now().wall);
     match parts.extensions.get::<Outside>() {
         Some(outside) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
             outside.movement.cut_at(end);
@@ -115,7 +115,7 @@ struct Asked {
 
 /// Answers a path below [`ROUTES`]. No role is needed, because a session has only its user's rights.
 pub(super) async fn serve(
-    process: &Process,
+    server: &HttpServer,
     parts: &Parts,
     route: &str,
     user: &UserInfo,
@@ -131,7 +131,7 @@ pub(super) async fn serve(
     let answer = match (route, &parts.method) {
         ("session", &Method::POST) => {
             check_origin(parts)?;
-            let (token, session) = process.access.sessions.redeem(&asked.code, process.now().wall)?;
+            let (token, session) = server.access.sessions.redeem(&asked.code, server.replica.now().wall)?;
             tracing::info!(user = session.user.name, "a user signed in to the dashboard");
             json!({"token": format!("{TOKEN_PREFIX}{token}"), "user": session.user.name, "expires": session.expires.rfc3339()})
         }
@@ -141,8 +141,8 @@ pub(super) async fn serve(
             session.ok_or_else(|| Status::bad_request("the request names no dashboard session"))?.ended.cancel();
             json!({})
         }
-        ("links", &Method::POST) => link(process, parts, user, asked.seconds.unwrap_or(SECONDS_DEFAULT))?,
-        ("calls", &Method::GET) => calls(process, user).await,
+        ("links", &Method::POST) => link(server, parts, user, asked.seconds.unwrap_or(SECONDS_DEFAULT))?,
+        ("calls", &Method::GET) => calls(server, user).await,
         ("session" | "links" | "calls", _) => return Err(Status::method_not_allowed()),
         _ => return Err(Status::unknown_path()),
     };
@@ -150,7 +150,7 @@ pub(super) async fn serve(
 }
 
 /// A one-time link at each address of this member. The code is in the fragment, which reaches no log and no referrer.
-fn link(process: &Process, parts: &Parts, user: &UserInfo, seconds: u64) -> Result<Value, Status> {
+fn link(server: &HttpServer, parts: &Parts, user: &UserInfo, seconds: u64) -> Result<Value, Status> {
     // A browser may present a client certificate unasked, for any page.
     if parts.extensions.get::<Session>().is_some() || parts.headers.contains_key(ORIGIN) {
         return Err(forbidden("a browser cannot make a link; run `coracle dashboard`"));
@@ -158,15 +158,16 @@ fn link(process: &Process, parts: &Parts, user: &UserInfo, seconds: u64) -> Resu
     if !(1..=SECONDS_MAX).contains(&seconds) {
         return Err(Status::bad_request(format!("a session lasts 1 to {SECONDS_MAX} seconds")));
     }
-    let now = process.now().wall;
+    let now = server.replica.now().wall;
     let expires = now + Duration::from_secs(seconds);
     let session = match parts.extensions.get::<Certified>() {
         Some(certified) => Session::new(user.clone(), None, expires.min(certified.expires)),
         None => Session::new(user.clone(), bearer(parts).map(str::to_owned), expires),
     };
     let expires = session.expires.rfc3339();
-    let code = process.access.sessions.offer(session, now)?;
-    let own = MemberRecord::all(&process.view()).into_iter().find(|member| member.name == process.data_plane.node);
+    let code = server.access.sessions.offer(session, now)?;
+    let own =
+        MemberRecord::all(&server.replica.view()).into_iter().find(|member| member.name == server.api.data_plane.node);
     let asked = asked_host(parts);
     let others = own.iter().flat_map(|own| &own.addresses).map(String::as_str).filter(|host| Some(*host) != asked);
     let links: Vec<_> =
@@ -175,8 +176,8 @@ fn link(process: &Process, parts: &Parts, user: &UserInfo, seconds: u64) -> Resu
 }
 
 /// The connections to Services on all members. The user must be able to list the Service and the caller's pods.
-async fn calls(process: &Process, user: &UserInfo) -> Value {
-    let (reports, is_complete) = crate::data_plane::traffic(process).await;
+async fn calls(server: &HttpServer, user: &UserInfo) -> Value {
+    let (reports, is_complete) = crate::data_plane::traffic(&server.api).await;
     let mut sums = BTreeMap::new();
     for service in &reports {
         for caller in &service.callers {
@@ -184,10 +185,10 @@ async fn calls(process: &Process, user: &UserInfo) -> Value {
             *sum = sum.saturating_add(caller.connections);
         }
     }
-    let view = process.view();
+    let view = server.replica.view();
     let may_list = |resource: &str, namespace: &str| {
         let path = format!("/api/v1/namespaces/{namespace}/{resource}");
-        check_request(&process.options, &view, &Request::new(coracle_api::Method::Get, path, user.clone())).is_ok()
+        check_request(&server.api.options, &view, &Request::new(coracle_api::Method::Get, path, user.clone())).is_ok()
     };
     let mut visible: BTreeSet<_> = reports.iter().map(|service| &service.namespace).collect();
     visible.retain(|namespace| may_list("services", namespace));

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tower::ServiceExt as _;
 
 use super::{Trusted, body, method, passed_headers, query, router};
-use crate::process::Process;
+use crate::http::HttpServer;
 
 const WHY: &str = "/coracle/v1/why";
 /// The paths of this module.
@@ -34,7 +34,7 @@ const LOG_LINES: usize = 15;
 const LOG_BYTES_MAX: usize = 256 << 10;
 
 pub(super) async fn serve(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     parts: &Parts,
     path: &str,
     user: &UserInfo,
@@ -43,15 +43,15 @@ pub(super) async fn serve(
     request.headers = passed_headers(&parts.headers);
     request.query = query(parts.uri.query().unwrap_or_default());
     if user.name == UserInfo::anonymous().name {
-        check_request(&process.options, &process.view(), &request)?;
+        check_request(&server.api.options, &server.replica.view(), &request)?;
     }
     if request.method != Method::Get {
         return Err(Status::method_not_allowed());
     }
-    let is_current = matches!(timeout(WAIT, process.replica.read()).await, Ok(Ok(())));
-    let view = if is_current { process.view() } else { process.replica.last_view() };
+    let is_current = matches!(timeout(WAIT, server.replica.read()).await, Ok(Ok(())));
+    let view = if is_current { server.replica.view() } else { server.replica.last_view() };
     let stale = (!is_current).then(|| "the newest state: no leader answers, so this is the last known one".to_owned());
-    let caller = Caller { process, view, request };
+    let caller = Caller { server, view, request };
     let answer = if path == WHY {
         let mut explanation = caller.why().await?;
         explanation.unread.extend(stale);
@@ -65,7 +65,7 @@ pub(super) async fn serve(
 }
 
 struct Caller<'a> {
-    process: &'a Arc<Process>,
+    server: &'a Arc<HttpServer>,
     view: View,
     request: Request,
 }
@@ -74,17 +74,21 @@ impl Caller<'_> {
     /// Whether the caller may get a path. The headers carry an impersonation.
     fn check(&self, path: &str) -> Result<(), Status> {
         let request = Request::new(Method::Get, path, self.request.user.clone());
-        check_request(&self.process.options, &self.view, &Request { headers: self.request.headers.clone(), ..request })
+        check_request(
+            &self.server.api.options,
+            &self.view,
+            &Request { headers: self.request.headers.clone(), ..request },
+        )
     }
 
     fn look<T>(&self, members: Option<&Members>, logs: &[Log], look: impl FnOnce(&Sight<'_>) -> T) -> T {
         let may = |key: &ObjectKey| path_of(key).is_some_and(|path| self.check(&path).is_ok());
-        look(&Sight::new(&self.view, self.process.now().wall, &may, members, logs))
+        look(&Sight::new(&self.view, self.server.replica.now().wall, &may, members, logs))
     }
 
     async fn status(&self) -> Overview {
-        let members = if self.check(MEMBERS).is_ok() { Some(self.process.roll_call().await) } else { None };
-        let machine = members.is_some().then(|| self.process.machine_facts());
+        let members = if self.check(MEMBERS).is_ok() { Some(self.server.roll_call().await) } else { None };
+        let machine = members.is_some().then(|| self.server.machine_facts());
         let namespace = self.request.param("namespace").unwrap_or_default();
         self.look(members.as_ref(), &[], |sight| coracle_why::overview(sight, namespace, machine))
     }
@@ -105,7 +109,7 @@ impl Caller<'_> {
 
     async fn why(&self) -> Result<Explanation, Status> {
         let key = self.subject()?;
-        let members = self.check(MEMBERS).is_ok().then(|| self.process.attendance());
+        let members = self.check(MEMBERS).is_ok().then(|| self.server.attendance());
         let explain = |logs: &[Log]| self.look(members.as_ref(), logs, |sight| coracle_why::explain(sight, &key));
         let draft = explain(&[])?;
         if draft.wanted.is_empty() {
@@ -135,7 +139,7 @@ impl Caller<'_> {
             request = request.header(name, value);
         }
         let request = request.extension(Trusted(self.request.user.clone())).body(Body::empty());
-        let Ok(response) = router(Arc::clone(self.process)).oneshot(request.map_err(|_| "invalid name")?).await;
+        let Ok(response) = router(Arc::clone(self.server)).oneshot(request.map_err(|_| "invalid name")?).await;
         match response.status().as_u16() {
             200 => {
                 let bytes = axum::body::to_bytes(response.into_body(), LOG_BYTES_MAX).await.map_err(|_| NO_ANSWER)?;

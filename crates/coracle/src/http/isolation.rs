@@ -42,7 +42,7 @@ fn send(cluster: &Cluster, user: UserInfo, method: &str, uri: &str, body: Body) 
     let mut request = request.body(body).unwrap();
     request.extensions_mut().insert(Trusted(user));
     request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
-    Box::pin(router(cluster.process()).oneshot(request).map(Result::unwrap))
+    Box::pin(router(cluster.server()).oneshot(request).map(Result::unwrap))
 }
 
 /// A body that stops after these bytes, and never ends.

@@ -17,9 +17,9 @@ use super::connections::{Connections, Reserved};
 use super::request_body::WINDOW_BYTES;
 use super::stall::{Movement, Watched};
 use super::{Certified, Outside};
+use crate::http::HttpServer;
 use crate::peers::Network;
 use crate::peers::credentials::{CONTROL, is_peer};
-use crate::process::Process;
 use crate::{Error, ErrorKind};
 
 /// How long a client may take for its TLS handshake.
@@ -57,16 +57,16 @@ pub(crate) struct Doors {
 }
 
 /// Accepts connections until the cluster stops.
-pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: Doors, router: axum::Router) {
+pub(crate) async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors, router: axum::Router) {
     #[cfg(unix)]
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     #[cfg(not(unix))]
     let descriptors = None;
-    let connections = Connections::new(process.access.requests.limits(), descriptors);
+    let connections = Connections::new(server.access.requests.limits(), descriptors);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = process.shutdown.cancelled() => return,
+            () = server.replica.shutdown.cancelled() => return,
         };
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
@@ -81,10 +81,10 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, doors: D
             tracing::debug!(%from, "too many connections are open");
             continue;
         };
-        let (doors, router, process) = (doors.clone(), router.clone(), Arc::clone(&process));
+        let (doors, router, server) = (doors.clone(), router.clone(), Arc::clone(&server));
         tokio::spawn(async move {
             tokio::select! {
-                () = connection(&process, doors, (stream, from), counted.reserved.clone(), router) => {}
+                () = connection(&server, doors, (stream, from), counted.reserved.clone(), router) => {}
                 () = counted.displaced() => {}
             }
         });
@@ -104,7 +104,7 @@ async fn shake_hands(doors: Doors, stream: TcpStream) -> std::io::Result<(TlsStr
 }
 
 async fn connection(
-    process: &Process,
+    server: &HttpServer,
     doors: Doors,
     (stream, from): (TcpStream, SocketAddr),
     reserved: Option<Arc<Reserved>>,
@@ -130,7 +130,7 @@ async fn connection(
     let user = certificate.and_then(|certificate| {
         Some(Certified { user: crate::tls::user_of(certificate)?, expires: crate::tls::end_of(certificate)? })
     });
-    let (movement, stall) = (Arc::new(Movement::default()), process.access.requests.limits().stall);
+    let (movement, stall) = (Arc::new(Movement::default()), server.access.requests.limits().stall);
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
     let service = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let mut request = request.map(Body::new);
@@ -169,7 +169,7 @@ async fn connection(
             }
             return;
         }
-        () = process.shutdown.cancelled() => {}
+        () = server.replica.shutdown.cancelled() => {}
     }
     connection.as_mut().graceful_shutdown();
     let _ = tokio::time::timeout(Duration::from_secs(2), connection).await;

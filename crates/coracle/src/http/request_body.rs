@@ -7,7 +7,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::fair::{BodyShare, Flow};
-use crate::process::Process;
+use crate::http::HttpServer;
 
 /// The HTTP/2 window of a connection: the bytes that a client can send before the server reads any.
 pub(super) const WINDOW_BYTES: u32 = 256 << 10;
@@ -50,10 +50,10 @@ impl RequestBody {
     /// # Errors
     ///
     /// 413 beyond `limit` bytes, 408 after the time that a client may stall, and 429 when the flow has no room.
-    pub(crate) async fn read(&mut self, process: &Process, limit: usize) -> Result<Bytes, Status> {
+    pub(crate) async fn read(&mut self, server: &HttpServer, limit: usize) -> Result<Bytes, Status> {
         let (mut body, mut bytes, mut began) = (self.take(), Vec::new(), Instant::now());
         let declared = body.size_hint().upper().map_or(limit, |declared| declared.min(limit as u64) as usize);
-        let stall = process.access.requests.limits().stall;
+        let stall = server.access.requests.limits().stall;
         while let Some(frame) = timeout_at(began + stall, body.frame()).await.map_err(|_| late())? {
             let Ok(piece) = frame.map_err(|error| unreadable(&error))?.into_data() else { continue };
             let length = bytes.len() + piece.len();
@@ -71,7 +71,7 @@ impl RequestBody {
             // A kept piece would hold the connection's whole buffer, however short the piece is.
             bytes.extend_from_slice(&piece);
             // An image upload may take any time while it makes progress.
-            if limit > process.options.max_body {
+            if limit > server.api.options.max_body {
                 began = Instant::now();
             }
         }

@@ -10,26 +10,26 @@ use coracle_api::Status;
 use futures_util::{Stream, StreamExt as _, stream};
 
 use super::request_body::{RequestBody, late, unreadable};
+use crate::http::HttpServer;
 use crate::images::{ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive};
-use crate::process::Process;
 use crate::replica::stopping;
 
 /// How many WebAssembly images a member receives at one time. Each is whole in memory, and further uploads wait.
 pub(crate) const IMAGE_UPLOADS_MAX: usize = 2;
 
 /// Takes an image in under a name.
-pub(super) async fn image(process: &Arc<Process>, name: String, body: Body) -> Result<ImageRecord, Status> {
-    let stall = process.access.requests.limits().stall;
+pub(super) async fn image(server: &Arc<HttpServer>, name: String, body: Body) -> Result<ImageRecord, Status> {
+    let stall = server.access.requests.limits().stall;
     let (head, rest) = begin(body, stall).await?;
     let is_archive = is_archive(&head);
     let whole = stream::iter([Ok(head)]).chain(rest);
     if is_archive {
-        return process.images.load(&name, bounded(whole, stall, ARCHIVE_BYTES_MAX)).await;
+        return server.images.load(&name, bounded(whole, stall, ARCHIVE_BYTES_MAX)).await;
     }
-    let _permit = process.access.image_uploads.acquire().await.map_err(|_| stopping())?;
-    let bytes = RequestBody::admit(None, Body::from_stream(whole))?.read(process, IMAGE_BYTES_MAX).await?;
-    let process = Arc::clone(process);
-    let imported = tokio::task::spawn_blocking(move || process.images.import(&name, &bytes)).await;
+    let _permit = server.access.image_uploads.acquire().await.map_err(|_| stopping())?;
+    let bytes = RequestBody::admit(None, Body::from_stream(whole))?.read(server, IMAGE_BYTES_MAX).await?;
+    let server = Arc::clone(server);
+    let imported = tokio::task::spawn_blocking(move || server.images.import(&name, &bytes)).await;
     imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))?
 }
 
@@ -71,7 +71,7 @@ mod tests {
     #[tokio::test]
     async fn an_archive_is_no_webassembly_and_is_refused_where_no_engine_takes_it() {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-        let refused = image(&cluster.process(), "web".into(), Body::from(vec![0x1f, 0x8b, 8, 0])).await.unwrap_err();
+        let refused = image(&cluster.server(), "web".into(), Body::from(vec![0x1f, 0x8b, 8, 0])).await.unwrap_err();
         assert!(refused.code == 400 && refused.message.contains("Docker Engine"), "{refused:?}");
         cluster.shutdown().await;
     }

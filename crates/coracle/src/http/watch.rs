@@ -16,10 +16,10 @@ use http::{HeaderMap, HeaderValue, Response};
 use tokio::sync::watch::Receiver;
 
 use super::fair::StreamPlace;
-use crate::process::Process;
+use crate::http::HttpServer;
 
 struct State {
-    process: Arc<Process>,
+    server: Arc<HttpServer>,
     watcher: Box<Watcher>,
     views: Receiver<View>,
     closed: bool,
@@ -29,12 +29,12 @@ struct State {
 
 /// The response; its headers go out before the first event.
 pub(super) fn respond(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     place: Option<Arc<StreamPlace>>,
 ) -> Response<Body> {
     let fields = watcher.headers();
-    let frames = frames(process, watcher, place).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
+    let frames = frames(server, watcher, place).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
     let mut response = Response::new(Body::from_stream(frames));
     let headers = response.headers_mut();
     for (name, value) in fields {
@@ -49,7 +49,7 @@ pub(super) fn respond(
 /// The same frames as text messages of a WebSocket. As in Kubernetes, the client must send an origin. It may name any one subprotocol,
 /// which has no effect.
 pub(super) fn tell(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     place: Option<Arc<StreamPlace>>,
     mut websocket: WebSocketUpgrade,
@@ -65,8 +65,8 @@ pub(super) fn tell(
         Err(none) if none.is_empty() => {}
         Err(_) => return Err(Status::bad_request("unable to upgrade: a watch has one subprotocol at most")),
     }
-    let stall = process.access.requests.limits().stall;
-    let messages = frames(process, watcher, place).flat_map(|frames| {
+    let stall = server.access.requests.limits().stall;
+    let messages = frames(server, watcher, place).flat_map(|frames| {
         let texts = frames.into_iter().map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
         stream::iter(texts.map(Message::Text))
     });
@@ -75,12 +75,17 @@ pub(super) fn tell(
 
 /// The frames of a watch as they come, several at once where there are several.
 fn frames(
-    process: &Arc<Process>,
+    server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     place: Option<Arc<StreamPlace>>,
 ) -> impl Stream<Item = Vec<Bytes>> + Send + use<> {
-    let state =
-        State { process: Arc::clone(process), watcher, views: process.views.clone(), closed: false, _place: place };
+    let state = State {
+        server: Arc::clone(server),
+        watcher,
+        views: server.replica.views.clone(),
+        closed: false,
+        _place: place,
+    };
     stream::unfold(state, |mut state| async move {
         let frames = next(&mut state).await?;
         Some((frames, state))
@@ -91,7 +96,7 @@ fn frames(
 async fn next(state: &mut State) -> Option<Vec<Bytes>> {
     while !state.closed {
         let view = state.views.borrow_and_update().clone();
-        let poll = state.watcher.poll(&view, state.process.now());
+        let poll = state.watcher.poll(&view, state.server.replica.now());
         let polled = state.watcher.last_change(&view);
         drop(view);
         state.closed = poll.closed;
@@ -105,7 +110,7 @@ async fn next(state: &mut State) -> Option<Vec<Bytes>> {
         if calls.is_empty() {
             wait(state, polled, poll.wake_at).await;
         } else {
-            state.watcher.answered(state.process.call_webhooks(&calls, None).await.ok()?);
+            state.watcher.answered(state.server.api.call_webhooks(&calls, None).await.ok()?);
         }
     }
     None
@@ -124,11 +129,11 @@ fn join(mut frames: Vec<Bytes>) -> Bytes {
 
 /// Waits until the watched resource changes, the watcher has something to do, or the server stops.
 async fn wait(state: &mut State, polled: Revision, wake_at: Option<Instant>) {
-    let clock = state.process.clock;
+    let clock = state.server.replica.clock;
     let timer = clock.wake_at(wake_at);
     tokio::select! {
         changed = state.views.wait_for(|view| state.watcher.last_change(view) != polled) => state.closed |= changed.is_err(),
         () = timer => {}
-        () = state.process.shutdown.cancelled() => state.closed = true,
+        () = state.server.replica.shutdown.cancelled() => state.closed = true,
     }
 }

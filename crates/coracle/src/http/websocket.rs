@@ -80,7 +80,7 @@ mod tests {
     /// A browser's request for a WebSocket, over a connection of its own.
     async fn open(cluster: &Cluster, path: &str, origin: &str, protocols: &str) -> Response<Incoming> {
         let (client, server) = tokio::io::duplex(64 << 10);
-        let router = crate::http::router(cluster.process());
+        let router = crate::http::router(cluster.server());
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             router.clone().oneshot(request.map(Body::new))
         });

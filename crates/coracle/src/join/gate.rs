@@ -9,8 +9,9 @@ use coracle_store::View;
 use tokio::sync::Semaphore;
 
 use super::{Admission, Application, token};
+use crate::api_server::ApiServer;
 use crate::identity::Identity;
-use crate::process::Process;
+use crate::replica::Replica;
 
 /// The most concurrent applications. Unauthenticated clients can send them.
 const APPLICATIONS_MAX: usize = 8;
@@ -35,21 +36,21 @@ impl Gate {
     }
 
     /// Lets a machine in, or says why not.
-    pub(crate) async fn admit(&self, process: &Process, asked: &[u8]) -> Result<Admission, Status> {
+    pub(crate) async fn admit(&self, api: &ApiServer, asked: &[u8]) -> Result<Admission, Status> {
         let busy = || Status::failure(429, Some(Reason::TooManyRequests), "too many machines join at once; try again");
         let _room = self.room.try_acquire().map_err(|_| busy())?;
         let asked: Application =
             serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
         // An invalid application must not spend a token.
         check(&asked)?;
-        process.replica.read().await?;
-        token::spend(process, &asked.credential).await?;
-        let record = list(process, &asked).await?;
+        api.replica.read().await?;
+        token::spend(api, &asked.credential).await?;
+        let record = list(&api.replica, &asked).await?;
         tracing::info!(member = record.id.0, name = record.name, "a machine joins the cluster");
         Ok(Admission {
             id: record.id,
             name: record.name,
-            members: MemberRecord::all(&process.view()),
+            members: MemberRecord::all(&api.replica.view()),
             identity: self.identity.files(),
         })
     }
@@ -69,9 +70,9 @@ fn check(asked: &Application) -> Result<(), Status> {
 }
 
 /// Adds the machine to the member list. A repeated application gets the same record.
-async fn list(process: &Process, asked: &Application) -> Result<MemberRecord, Status> {
+async fn list(replica: &Replica, asked: &Application) -> Result<MemberRecord, Status> {
     for _ in 0..TRIES {
-        let view = process.view();
+        let view = replica.view();
         let all = MemberRecord::all(&view);
         let again = |record: &&MemberRecord| record.identity == asked.identity && record.wants != Wants::Removed;
         if let Some(record) = all.iter().find(again) {
@@ -87,17 +88,17 @@ async fn list(process: &Process, asked: &Application) -> Result<MemberRecord, St
         };
         let full = || Status::failure(403, Some(Reason::Forbidden), "the cluster has the maximum number of members");
         let transaction = record.create(&view).ok_or_else(full)?;
-        if process.replica.propose(transaction).await?.is_ok() {
+        if replica.propose(transaction).await?.is_ok() {
             return Ok(record);
         }
-        newer(process, &view).await;
+        newer(replica, &view).await;
     }
     Err(Status::failure(503, Some(Reason::ServiceUnavailable), "too many machines join at once; try again"))
 }
 
 /// Waits until the view shows a concurrent change.
-async fn newer(process: &Process, before: &View) {
-    let mut views = process.views.clone();
+async fn newer(replica: &Replica, before: &View) {
+    let mut views = replica.views.clone();
     let seen = views.wait_for(|view| view.revision() > before.revision());
     let _ = tokio::time::timeout(std::time::Duration::from_secs(1), seen).await;
 }

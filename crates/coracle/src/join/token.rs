@@ -16,7 +16,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
-use crate::process::Process;
+use crate::api_server::ApiServer;
 use crate::tls::{fingerprint, random_token};
 
 /// The first letters, which say the version.
@@ -63,7 +63,7 @@ pub(crate) fn ca_hash(certificate: &str) -> Option<String> {
 }
 
 /// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `description` is for people.
-pub(crate) async fn create(process: &Process, asked: &Value) -> Result<Value, Status> {
+pub(crate) async fn create(api: &ApiServer, ca_certificate: &str, asked: &Value) -> Result<Value, Status> {
     let life = asked["ttlSeconds"].as_u64().map_or(Duration::from_hours(24), Duration::from_secs);
     if life.is_zero() || life > LIFE_MAX {
         return Err(Status::bad_request(format!("a token must be valid for 1 to {} seconds", LIFE_MAX.as_secs())));
@@ -75,14 +75,14 @@ pub(crate) async fn create(process: &Process, asked: &Value) -> Result<Value, St
             None => return Err(Status::bad_request("a token must allow at least one use")),
         },
     };
-    sweep(process).await;
-    if tokens(&process.view()).count() >= TOKENS_MAX {
+    sweep(api).await;
+    if tokens(&api.replica.view()).count() >= TOKENS_MAX {
         let message = format!("there are {TOKENS_MAX} join tokens; revoke some with `coracle token revoke`");
         return Err(Status::failure(429, Some(Reason::TooManyRequests), message));
     }
     let random = random_token().map_err(|error| Status::internal(error.to_string()))?;
     let (id, secret) = (&random[..ID_CHARS], &random[ID_CHARS..ID_CHARS + SECRET_CHARS]);
-    let expires = (process.now().wall + life).rfc3339();
+    let expires = (api.replica.now().wall + life).rfc3339();
     let mut data = json!({
         "token-id": id, "token-secret": secret, "expiration": expires, USE: "true",
         "description": asked["description"].as_str().unwrap_or("made by `coracle token create`"),
@@ -94,16 +94,15 @@ pub(crate) async fn create(process: &Process, asked: &Value) -> Result<Value, St
         "kind": "Secret", "apiVersion": "v1", "type": TYPE, "stringData": data,
         "metadata": {"name": format!("{PREFIX}{id}"), "namespace": NAMESPACE},
     });
-    ask(process, Request::new(Method::Post, path(""), admin()).json(secret_object)).await?;
-    let ca =
-        ca_hash(&process.access.authority.certificate).ok_or_else(|| Status::internal("the authority has no hash"))?;
+    ask(api, Request::new(Method::Post, path(""), admin()).json(secret_object)).await?;
+    let ca = ca_hash(ca_certificate).ok_or_else(|| Status::internal("the authority has no hash"))?;
     Ok(json!({ "id": id, "token": format!("{VERSION}{ca}::{id}.{secret}"), "expires": expires }))
 }
 
 /// The tokens, without their secrets.
-pub(crate) fn list(process: &Process) -> Value {
-    let view = process.view();
-    let now = process.now().wall;
+pub(crate) fn list(api: &ApiServer) -> Value {
+    let view = api.replica.view();
+    let now = api.replica.now().wall;
     let tokens = tokens(&view).map(|token| {
         let expires = field(&token, "expiration");
         json!({
@@ -115,28 +114,28 @@ pub(crate) fn list(process: &Process) -> Value {
 }
 
 /// Revokes a token. Members that joined with it stay.
-pub(crate) async fn revoke(process: &Process, id: &str) -> Result<(), Status> {
+pub(crate) async fn revoke(api: &ApiServer, id: &str) -> Result<(), Status> {
     // The user may give the whole token.
     let id = JoinToken::parse(id).map_or_else(|| id.to_owned(), |token| token.credential);
     let id = id.split('.').next().unwrap_or_default();
-    let known = tokens(&process.view()).any(|token| field(&token, "token-id") == id);
+    let known = tokens(&api.replica.view()).any(|token| field(&token, "token-id") == id);
     if !known {
         let message = format!("there is no join token {id:?}; `coracle token list` lists them");
         return Err(Status::failure(404, Some(Reason::NotFound), message));
     }
-    ask(process, Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin())).await.map(drop)
+    ask(api, Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin())).await.map(drop)
 }
 
 /// Checks a credential and counts one use.
-pub(super) async fn spend(process: &Process, credential: &str) -> Result<(), Status> {
+pub(super) async fn spend(api: &ApiServer, credential: &str) -> Result<(), Status> {
     for _ in 0..TRIES {
-        let view = process.view();
-        let mut token = check(&view, credential, process.now().wall)?;
+        let view = api.replica.view();
+        let mut token = check(&view, credential, api.replica.now().wall)?;
         let Ok(left) = field(&token, LEFT).parse::<u64>() else { return Ok(()) };
         token["data"][LEFT] = STANDARD.encode((left - 1).to_string()).into();
         let name = token["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let put = Request::new(Method::Put, path(&format!("/{name}")), admin()).json(token);
-        match ask(process, put).await {
+        match ask(api, put).await {
             Err(status) if status.code == 409 => {}
             Err(status) if status.code == 404 => return Err(refused("it was revoked")),
             outcome => return outcome.map(drop),
@@ -198,19 +197,19 @@ fn is_over(expires: &str, now: Timestamp) -> bool {
 }
 
 /// Removes expired tokens.
-async fn sweep(process: &Process) {
-    let now = process.now().wall;
-    let expired: Vec<String> = tokens(&process.view())
+async fn sweep(api: &ApiServer) {
+    let now = api.replica.now().wall;
+    let expired: Vec<String> = tokens(&api.replica.view())
         .filter(|token| is_over(&field(token, "expiration"), now))
         .filter_map(|token| Some(token["metadata"]["name"].as_str()?.to_owned()))
         .collect();
     for name in expired {
-        let _ = ask(process, Request::new(Method::Delete, path(&format!("/{name}")), admin())).await;
+        let _ = ask(api, Request::new(Method::Delete, path(&format!("/{name}")), admin())).await;
     }
 }
 
-async fn ask(process: &Process, request: Request) -> Result<Value, Status> {
-    let response = process.respond(request).await;
+async fn ask(api: &ApiServer, request: Request) -> Result<Value, Status> {
+    let response = api.respond(request).await;
     match response.failure() {
         Some(status) => Err(status),
         None => Ok(response.value()),

@@ -22,7 +22,7 @@ fn request(method: &str, uri: &str, body: Body) -> http::Request<Body> {
 }
 
 async fn send(cluster: &Cluster, method: &str, uri: &str, body: &'static str) -> Body {
-    router(cluster.process()).oneshot(request(method, uri, body.into())).await.unwrap().into_body()
+    router(cluster.server()).oneshot(request(method, uri, body.into())).await.unwrap().into_body()
 }
 
 async fn scrape(cluster: &Cluster) -> String {
@@ -99,7 +99,7 @@ fn series_beyond_the_bound_lose_their_resource() {
 async fn a_request_is_in_flight_until_its_client_leaves() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
     let endless = Body::from_stream(futures_util::stream::pending::<Result<bytes::Bytes, std::io::Error>>());
-    let mut writing = Box::pin(router(cluster.process()).oneshot(request("POST", MAPS, endless)));
+    let mut writing = Box::pin(router(cluster.server()).oneshot(request("POST", MAPS, endless)));
     assert!(futures_util::FutureExt::now_or_never(&mut writing).is_none());
     let series = r#"apiserver_current_inflight_requests{request_kind="mutating"}"#;
     assert_eq!(count(&scrape(&cluster).await, series), 1);

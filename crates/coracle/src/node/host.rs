@@ -5,30 +5,31 @@ use std::sync::{Arc, Weak};
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
+use coracle_network::DataPlane;
 use coracle_network::{dialer, guest_http};
 use coracle_runtime::{
-    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall, KeyValueError,
-    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
+    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall, LOG_TAIL_BYTES,
+    LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
 };
 use tokio::sync::mpsc;
 
 use super::News;
-use crate::key_values;
+use crate::key_values::{self, KeyValues};
 use crate::logs::LogStore;
-use crate::process::Process;
 
-/// The host of one node's runtime. It knows the process weakly: the process knows the runtime.
+/// The host of one node's runtime. Its reference to the data plane is weak, because the data plane has the runtime.
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) node: String,
     pub(crate) news: mpsc::UnboundedSender<News>,
     pub(crate) logs: Arc<LogStore>,
-    pub(crate) process: Weak<Process>,
+    pub(crate) key_values: Arc<KeyValues>,
+    pub(crate) data_plane: Weak<DataPlane>,
 }
 
 impl Host {
-    fn process(&self) -> Result<Arc<Process>, OpenError> {
-        self.process.upgrade().ok_or_else(|| OpenError("the node is stopping".into()))
+    fn data_plane(&self) -> Result<Arc<DataPlane>, OpenError> {
+        self.data_plane.upgrade().ok_or_else(|| OpenError("the node is stopping".into()))
     }
 }
 
@@ -58,8 +59,8 @@ impl RuntimeHost for Host {
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
-        if let Ok(process) = self.process() {
-            self.logs.append(container, stream, bytes, process.now().wall);
+        if let Ok(plane) = self.data_plane() {
+            self.logs.append(container, stream, bytes, plane.api.now().wall);
         }
     }
 
@@ -72,16 +73,19 @@ impl RuntimeHost for Host {
     }
 
     fn connect(&self, from: &Uid, to: Destination) -> Connecting {
-        let (process, from) = (self.process(), from.clone());
+        let (plane, from) = (self.data_plane(), from.clone());
         Box::pin(async move {
-            let process = process?;
-            dialer::dial_from_pod(&process.data_plane, &from, &to).await
+            let plane = plane?;
+            dialer::dial_from_pod(&plane, &from, &to).await
         })
     }
 
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
-        let (process, from, tls) = (self.process(), from.clone(), is_tls.then(crate::tls::provider));
-        Box::pin(async move { guest_http::connect(&process?.data_plane, &from, &to, tls.as_ref()).await })
+        let (plane, from, tls) = (self.data_plane(), from.clone(), is_tls.then(crate::tls::provider));
+        Box::pin(async move {
+            let plane = plane?;
+            guest_http::connect(&plane, &from, &to, tls.as_ref()).await
+        })
     }
 
     #[cfg(feature = "wasm")]
@@ -91,20 +95,23 @@ impl RuntimeHost for Host {
     }
 
     fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
-        let (process, from, bucket) = (self.process(), from.clone(), bucket.to_owned());
-        Box::pin(async move {
-            let process = process.map_err(|error| KeyValueError::Other(error.0))?;
-            key_values::answer(&process, &from, &bucket, &call).await
-        })
+        let (store, from, bucket) = (Arc::clone(&self.key_values), from.clone(), bucket.to_owned());
+        Box::pin(async move { key_values::answer(&store, &from, &bucket, &call).await })
     }
 
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
-        let (process, from) = (self.process(), from.clone());
-        Box::pin(async move { dialer::datagrams_from_pod(&process?.data_plane, &from, port, to).await })
+        let (plane, from) = (self.data_plane(), from.clone());
+        Box::pin(async move {
+            let plane = plane?;
+            dialer::datagrams_from_pod(&plane, &from, port, to).await
+        })
     }
 
     fn resolve(&self, from: &Uid, name: &str) -> Resolving {
-        let (process, from, name) = (self.process(), from.clone(), name.to_owned());
-        Box::pin(async move { dialer::resolve(&process?.data_plane, &from, &name).await })
+        let (plane, from, name) = (self.data_plane(), from.clone(), name.to_owned());
+        Box::pin(async move {
+            let plane = plane?;
+            dialer::resolve(&plane, &from, &name).await
+        })
     }
 }

@@ -38,10 +38,10 @@ use super::roster::Verdict;
 use super::snapshot::{PIECE_BYTES, StateId};
 use super::tied::Tied;
 use super::{MemberReport, SentSnapshot};
+use crate::http::HttpServer;
 use crate::http::fair::StreamPlace;
 use crate::http::request_body::RequestBody;
 use crate::http::{Trusted, body as http_body_of};
-use crate::process::Process;
 
 /// The header with the user of a forwarded request.
 const USER: &str = "coracle-user";
@@ -361,8 +361,8 @@ pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, S
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let ending = async {
-        match network.process() {
-            Some(process) => process.shutdown.clone().cancelled_owned().await,
+        match network.server() {
+            Some(server) => server.replica.shutdown.clone().cancelled_owned().await,
             None => std::future::pending().await,
         }
     };
@@ -377,26 +377,26 @@ pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, S
 type Answered = Result<Response<Body>, (StatusCode, String)>;
 
 async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Body>) -> Answered {
-    let process = network.process().ok_or((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned()))?;
+    let server = network.server().ok_or((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned()))?;
     if let Some(user) = request.headers_mut().remove(USER) {
         let user = user_of(&user).ok_or_else(|| bad("the request's user is invalid"))?;
         request.extensions_mut().insert(Trusted(user));
-        let router = crate::http::router(process);
+        let router = crate::http::router(server);
         return Ok(router.oneshot(request).await.unwrap_or_else(|never| match never {}));
     }
     match (request.method().clone(), request.uri().path()) {
         (Method::GET, "/status") => {
-            let status = process
+            let status = server
                 .replica
                 .status()
                 .await
                 .ok_or_else(|| (StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()))?;
             Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into() }))
         }
-        (Method::GET, "/usage") => Ok(json(&process.nodes.usage.all())),
-        (Method::GET, "/traffic") => Ok(json(&process.data_plane.traffic.report())),
+        (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
+        (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),
         (Method::POST, "/whereabouts") => {
-            let body = read_body(&process, request.into_body(), BODY_BYTES_MAX).await?;
+            let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
             let asked: Vec<MemberId> = serde_json::from_slice(&body).map_err(bad)?;
             // The address of an unreachable member would mislead the asking peer.
             let reached = asked.into_iter().filter(|member| network.reaches(*member));
@@ -407,12 +407,12 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let head = request.headers().get("coracle-piece").and_then(|value| value.to_str().ok()).unwrap_or_default();
             let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;
             sound(&state)?;
-            let piece = read_body(&process, request.into_body(), PIECE_BYTES).await?;
+            let piece = read_body(&server, request.into_body(), PIECE_BYTES).await?;
             let network = Arc::clone(network);
             blocking(move || network.incoming.add(from, &state, offset, &piece)).await
         }
         (Method::POST, "/state") => {
-            let body = read_body(&process, request.into_body(), BODY_BYTES_MAX).await?;
+            let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
             let Complete { state: id, message } = serde_json::from_slice(&body).map_err(bad)?;
             sound(&id)?;
             let message = STANDARD.decode(message).map_err(bad)?;
@@ -424,7 +424,7 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let state = tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
             let snapshot = SentSnapshot { from, message, mark, state };
-            if !snapshot.deliver(process.replica.brain.queue(coracle_engine::Priority::Ordinary)).await {
+            if !snapshot.deliver(server.replica.brain.queue(coracle_engine::Priority::Ordinary)).await {
                 return Err((StatusCode::INTERNAL_SERVER_ERROR, "cannot store the snapshot".to_owned()));
             }
             Ok(json(&()))
@@ -434,11 +434,11 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             if request.headers().get(header::UPGRADE).is_none_or(|protocol| protocol != PASSAGE) {
                 return Err(bad(format!("the only protocol to a pod is {PASSAGE}")));
             }
-            let body = read_body(&process, request.into_body(), BODY_BYTES_MAX).await?;
+            let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
             let Dial { node, pod, port, protocol, while_ending, from: client } =
                 serde_json::from_slice(&body).map_err(bad)?;
             let target = PodPort { node, pod: Uid::from(pod.as_str()), port, protocol, while_ending, from: client };
-            let opened = dialer::dial_pod_here(&process.data_plane, &target).await;
+            let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
             let stream = opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?;
             tokio::spawn(async move {
                 if let Ok(upgraded) = upgrade.await
@@ -457,10 +457,10 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
     }
 }
 
-async fn read_body(process: &Process, body: Body, limit: usize) -> Result<Bytes, (StatusCode, String)> {
+async fn read_body(server: &HttpServer, body: Body, limit: usize) -> Result<Bytes, (StatusCode, String)> {
     let refused = |status: coracle_api::Status| bad(status.message);
-    let mut body = RequestBody::admit(Some(&process.access.requests.members()), body).map_err(refused)?;
-    body.read(process, limit).await.map_err(refused)
+    let mut body = RequestBody::admit(Some(&server.access.requests.members()), body).map_err(refused)?;
+    body.read(server, limit).await.map_err(refused)
 }
 
 fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {

@@ -27,9 +27,9 @@ use tokio_util::sync::CancellationToken;
 use super::credentials::{self, CONTROL, Credentials};
 use super::frame;
 use super::roster::{Roster, Verdict};
+use crate::http::HttpServer;
 use crate::member::watched;
 use crate::metrics::PeerTraffic;
-use crate::process::Process;
 
 /// The version of the peer protocol. Two members use the lower of their versions.
 const PROTOCOL: u32 = 1;
@@ -108,7 +108,7 @@ pub(crate) struct Network {
     control: OnceLock<Handle>,
     links: Mutex<BTreeMap<MemberId, Link>>,
     inbound: tokio::sync::Semaphore,
-    pub(super) process: OnceLock<Weak<Process>>,
+    pub(super) server: OnceLock<Weak<HttpServer>>,
     pub(super) incoming: super::snapshot::Incoming,
     pub(super) shutdown: CancellationToken,
 }
@@ -171,15 +171,15 @@ impl Network {
             control: OnceLock::new(),
             links: Mutex::default(),
             inbound: tokio::sync::Semaphore::new(INBOUND_MAX),
-            process: OnceLock::new(),
+            server: OnceLock::new(),
             incoming,
             shutdown,
         })
     }
 
     /// Starts delivering peer messages to the member's brain.
-    pub(crate) fn serve(&self, process: &Arc<Process>) {
-        let _ = self.process.set(Arc::downgrade(process));
+    pub(crate) fn serve(&self, server: &Arc<HttpServer>) {
+        let _ = self.server.set(Arc::downgrade(server));
     }
 
     /// Control connections are served there from now on.
@@ -191,8 +191,8 @@ impl Network {
         self.control.get().unwrap_or(&self.runtime)
     }
 
-    pub(super) fn process(&self) -> Option<Arc<Process>> {
-        self.process.get().and_then(Weak::upgrade)
+    pub(super) fn server(&self) -> Option<Arc<HttpServer>> {
+        self.server.get().and_then(Weak::upgrade)
     }
 
     /// Sends a message without waiting; false when it is lost for certain. Starts a connection if there is none.
@@ -299,8 +299,8 @@ impl Network {
         let work = Arc::clone(self).keep_connected(to, messages, Arc::clone(&link.state));
         let network = Arc::clone(self);
         self.control().spawn(watched("the connection to another member", work, move |why| {
-            if let Some(process) = network.process() {
-                process.fail(why);
+            if let Some(server) = network.server() {
+                server.supervisor.fail(why);
             }
         }));
         links.insert(to, link.clone());
@@ -351,8 +351,8 @@ impl Network {
     }
 
     async fn tell(&self, input: Input) {
-        if let Some(process) = self.process() {
-            process.replica.brain.send(input).await;
+        if let Some(server) = self.server() {
+            server.replica.brain.send(input).await;
         }
     }
 

@@ -10,7 +10,10 @@ use crate::{Cluster, ClusterClock};
 /// The milliseconds at which the reconciles of ten seconds begin. Each takes `takes`, and `requeue` gets the number of those before.
 async fn starts(wanted: impl Stream<Item = usize>, takes: Duration, requeue: impl Fn(usize) -> Requeue) -> Vec<u128> {
     let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await.unwrap();
-    let reconciler = Reconciler { leads: watch::channel(true).1, ..cluster.process().reconciler() };
+    let reconciler = Reconciler {
+        leads: watch::channel(true).1,
+        ..Reconciler::new(&cluster.server().api, &cluster.server().metrics)
+    };
     let (began, starts) = (Instant::now(), RefCell::new(Vec::new()));
     let keys = wanted.map(|number| ObjectKey::new(SECRETS, "default", &number.to_string()));
     let running = reconciler.run("test", &[], keys, |_| {

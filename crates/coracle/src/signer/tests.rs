@@ -6,7 +6,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 
 use super::*;
-use crate::process::Process;
+use crate::http::HttpServer;
 use crate::{Cluster, tls};
 
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -22,7 +22,7 @@ fn request(user: &str, groups: &[&str], hosts: &[&str]) -> rcgen::CertificateSig
 }
 
 /// Creates and approves a request of jane's. Returns the status that the signer writes, or the code of the refusal.
-async fn approved(process: &Process, name: &str, groups: &[&str], usage: &str) -> Result<Value, u16> {
+async fn approved(server: &HttpServer, name: &str, groups: &[&str], usage: &str) -> Result<Value, u16> {
     let pem = BASE64_STANDARD.encode(request("jane", groups, &["jane.example"]).pem().unwrap());
     let object = json!({
         "metadata": {"name": name},
@@ -31,7 +31,7 @@ async fn approved(process: &Process, name: &str, groups: &[&str], usage: &str) -
     });
     for (method, path) in [(Method::Post, REQUESTS.to_owned()), (Method::Put, format!("{REQUESTS}/{name}/approval"))] {
         let code =
-            process.respond(Request::new(method, path, UserInfo::admin("admin")).json(object.clone())).await.status;
+            server.api.respond(Request::new(method, path, UserInfo::admin("admin")).json(object.clone())).await.status;
         if code >= 300 {
             return Err(code);
         }
@@ -39,17 +39,17 @@ async fn approved(process: &Process, name: &str, groups: &[&str], usage: &str) -
     let key = ObjectKey::new(CERTIFICATE_SIGNING_REQUESTS, "", name);
     let status = |view: &coracle_store::View| view.object(&key).unwrap().value(None)["status"].take();
     let is_answered = |status: Value| status["certificate"].is_string() || status["conditions"][1].is_object();
-    Ok(status(&process.views.clone().wait_for(|view| is_answered(status(view))).await.unwrap()))
+    Ok(status(&server.replica.views.clone().wait_for(|view| is_answered(status(view))).await.unwrap()))
 }
 
 #[tokio::test]
 async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with_all_its_groups() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-    let process = cluster.process();
-    let status = approved(&process, "jane", &["dev", "ops"], "client auth").await.unwrap();
+    let server = cluster.server();
+    let status = approved(&server, "jane", &["dev", "ops"], "client auth").await.unwrap();
     let pem = BASE64_STANDARD.decode(status["certificate"].as_str().unwrap()).unwrap();
     let der = CertificateDer::from_pem_slice(&pem).unwrap();
-    let roots = process.access.authority.roots().unwrap();
+    let roots = server.access.authority.roots().unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, tls::provider()).build().unwrap();
     let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + seconds));
     verifier.verify_client_cert(&der, &[], after(0)).unwrap();
@@ -67,8 +67,8 @@ async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with
 #[tokio::test]
 async fn the_client_signer_makes_no_master_and_no_authority() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-    assert_eq!(approved(&cluster.process(), "a", &["dev", "system:masters"], "client auth").await, Err(403));
-    let status = approved(&cluster.process(), "b", &[], "cert sign").await.unwrap();
+    assert_eq!(approved(&cluster.server(), "a", &["dev", "system:masters"], "client auth").await, Err(403));
+    let status = approved(&cluster.server(), "b", &[], "cert sign").await.unwrap();
     assert_eq!(status["conditions"][1]["message"], "invalid usage for client certificate: cert sign");
     cluster.shutdown().await;
 }

@@ -17,11 +17,11 @@ use coracle_runtime_docker::{HelperOptions, start_helper};
 use super::machine::machine_resolver;
 use super::range;
 use super::wasm::Making;
+use crate::api_server::ApiServer;
 #[cfg(target_os = "linux")]
 use crate::identity::Identity;
-use crate::member::Site;
+use crate::member::Process;
 use crate::node::{Known, Part, Runtimes};
-use crate::process::Process;
 use crate::{ClusterBuilder, ClusterClock, Error, ErrorKind};
 
 /// The most processes and threads of a container, which contains a fork bomb.
@@ -53,15 +53,15 @@ pub(super) fn helpers(options: &ClusterBuilder, identity: &Identity) -> Option<B
 }
 
 /// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster has already.
-pub(super) async fn free_range(site: &Site, process: &Process, config: &NodeConfig) -> Option<(Ipv4Addr, u8)> {
-    let socket = socket(&site.settings)?;
-    let view = process.view();
+pub(super) async fn free_range(process: &Process, api: &ApiServer, config: &NodeConfig) -> Option<(Ipv4Addr, u8)> {
+    let socket = socket(&process.settings)?;
+    let view = api.replica.view();
     if view.object(&ObjectKey::new(NODES, "", &config.name)).is_some() {
         return None;
     }
-    let mut docker = options(site, config, socket);
-    docker.state_dir.clone_from(&site.settings.data_dir);
-    range::reserve(&view, &process.options, docker, config.capacity.pods).await
+    let mut docker = options(process, config, socket);
+    docker.state_dir.clone_from(&process.settings.data_dir);
+    range::reserve(&view, &api.options, docker, config.capacity.pods).await
 }
 
 /// Starts both runtimes, and records the Engine's features in the node's configuration.
@@ -73,7 +73,7 @@ pub(super) fn beside_wasm(
     let known = Arc::new(Known::new(Arc::clone(&making.host)));
     let part = |runtime| Arc::new(Part { runtime, host: Arc::clone(&making.host), known: Arc::clone(&known) });
     let wasm = making.wasm(config, part(RuntimeKind::Wasm))?;
-    let mut docker = options(making.site, config, socket);
+    let mut docker = options(making.process, config, socket);
     docker.state_dir = making.folder.map(|folder| folder.join("docker"));
     let docker = DockerRuntime::new(docker, part(RuntimeKind::Container))
         .map_err(|source| Error::new(ErrorKind::Runtime, "the container runtime cannot be started").because(source))?;
@@ -87,8 +87,8 @@ pub(super) fn beside_wasm(
     Ok(Arc::new(Runtimes::new(wasm, docker, known)))
 }
 
-fn options(site: &Site, config: &NodeConfig, socket: &Path) -> DockerOptions {
-    let mut options = DockerOptions::new(site.identity.short_name(), &config.name, config.pod_range);
+fn options(process: &Process, config: &NodeConfig, socket: &Path) -> DockerOptions {
+    let mut options = DockerOptions::new(process.identity.short_name(), &config.name, config.pod_range);
     socket.clone_into(&mut options.socket);
     options
 }

@@ -7,7 +7,7 @@ use coracle_node::NodeConfig;
 use futures_util::future::try_join_all;
 
 use super::registration::{PREFIX, prefix_for, register};
-use crate::process::Process;
+use crate::api_server::ApiServer;
 use crate::{ClusterBuilder, Error};
 
 /// The Nodes that are made at a time. The first ones go one by one, so that their ranges follow their numbers.
@@ -29,10 +29,10 @@ pub(super) fn check(options: &ClusterBuilder) -> Result<(), String> {
 }
 
 /// Makes the Nodes that the cluster lacks.
-pub(super) async fn make(options: &ClusterBuilder, process: &Process) -> Result<(), Error> {
+pub(super) async fn make(options: &ClusterBuilder, api: &ApiServer) -> Result<(), Error> {
     let mut wave = Vec::new();
     for index in 0..options.fake_nodes {
-        wave.push(Box::pin(make_one(options, process, index)));
+        wave.push(Box::pin(make_one(options, api, index)));
         if index <= WAVE || wave.len() == WAVE || index + 1 == options.fake_nodes {
             try_join_all(std::mem::take(&mut wave)).await?;
         }
@@ -40,11 +40,11 @@ pub(super) async fn make(options: &ClusterBuilder, process: &Process) -> Result<
     Ok(())
 }
 
-async fn make_one(options: &ClusterBuilder, process: &Process, index: usize) -> Result<(), Error> {
+async fn make_one(options: &ClusterBuilder, api: &ApiServer, index: usize) -> Result<(), Error> {
     let mut config = NodeConfig::new(format!("fake-{index}"));
     config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
     config.annotations.insert(coracle_runtime::FAKE_NODE_ANNOTATION.into(), "fake".into());
-    register(process, &mut config, wide_range(prefix(options), index as u32)).await
+    register(api, &mut config, wide_range(prefix(options), index as u32)).await
 }
 
 /// The range of a node that needs more than the API server gives. Each width has its own reserved /8 behind 240.0.0.0/8.

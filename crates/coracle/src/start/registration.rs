@@ -10,7 +10,7 @@ use coracle_store::View;
 use serde_json::json;
 
 use crate::Error;
-use crate::process::Process;
+use crate::api_server::ApiServer;
 
 /// The prefix of the ranges that the cluster gives to nodes that ask for none.
 pub(super) const PREFIX: u8 = 24;
@@ -19,12 +19,12 @@ pub(super) const PREFIX: u8 = 24;
 ///
 /// A new node asks for `range`, or for a wider range if the default is too small. If another node has taken it, any range will do.
 pub(super) async fn register(
-    process: &Process,
+    api: &ApiServer,
     config: &mut NodeConfig,
     range: Option<(Ipv4Addr, u8)>,
 ) -> Result<(), Error> {
     let key = ObjectKey::new(NODES, "", &config.name);
-    if process.view().object(&key).is_none() {
+    if api.replica.view().object(&key).is_none() {
         let mut node = json!({
             "kind": "Node", "apiVersion": "v1",
             "metadata": {"name": config.name, "labels": config.labels, "annotations": config.annotations},
@@ -35,8 +35,8 @@ pub(super) async fn register(
             }},
         });
         let user = UserInfo::node(&config.name);
-        let create = |node| process.respond(Request::new(Method::Post, "/api/v1/nodes", user.clone()).json(node));
-        let range = range.or_else(|| wide_range(&process.view(), &process.options, config.capacity.pods));
+        let create = |node| api.respond(Request::new(Method::Post, "/api/v1/nodes", user.clone()).json(node));
+        let range = range.or_else(|| wide_range(&api.replica.view(), &api.options, config.capacity.pods));
         let mut refused = true;
         if let Some((network, prefix)) = range {
             let mut asking = node.clone();
@@ -47,7 +47,7 @@ pub(super) async fn register(
             return Err(Error::api(&status));
         }
     }
-    let range = process.view().object(&key).map(|node| node.value(None)["spec"]["podCIDR"].clone());
+    let range = api.replica.view().object(&key).map(|node| node.value(None)["spec"]["podCIDR"].clone());
     let range = range.as_ref().and_then(|range| range.as_str()).and_then(|text| text.split_once('/'));
     if let Some((network, prefix)) = range
         && let (Ok(network), Ok(prefix)) = (network.parse(), prefix.parse())

@@ -10,8 +10,8 @@ use coracle_node::{NodeConfig, Signal, Supplies, Supply};
 use coracle_runtime_wasm::NodeMemory;
 use tokio::sync::mpsc;
 
+use crate::images::Images;
 use crate::node::News;
-use crate::process::Process;
 use crate::{ClusterBuilder, Error, ErrorKind, system};
 
 /// By default a member reserves a quarter of the memory for itself and the system, and at most this much.
@@ -55,7 +55,8 @@ pub(super) fn reserve(options: &ClusterBuilder, config: &mut NodeConfig) -> Resu
 /// Measures the machine of one node.
 #[derive(Debug)]
 pub(super) struct Meter {
-    pub(super) process: Arc<Process>,
+    pub(super) images: Arc<Images>,
+    pub(super) shutdown: tokio_util::sync::CancellationToken,
     pub(super) node: String,
     /// A folder on the file system of the node's state.
     pub(super) folder: PathBuf,
@@ -72,7 +73,7 @@ impl Meter {
                 tokio::time::sleep(interval).await;
             }
         };
-        self.process.shutdown.run_until_cancelled(measure).await;
+        self.shutdown.run_until_cancelled(measure).await;
     }
 
     /// The supplies, and the time until the next measurement.
@@ -85,7 +86,7 @@ impl Meter {
         }
         let (bytes, inodes) = file_system(&self.folder).unzip();
         #[cfg(feature = "docker")]
-        let of_engine = self.process.images.docker_root().and_then(|root| file_system(&root)).map(|(bytes, _)| bytes);
+        let of_engine = self.images.docker_root().and_then(|root| file_system(&root)).map(|(bytes, _)| bytes);
         #[cfg(not(feature = "docker"))]
         let of_engine = None;
         let others = [

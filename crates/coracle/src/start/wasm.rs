@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use super::machine::{describe_machine, machine_capacity};
 use super::registration::register;
 use super::supplies::{self, Meter};
-use crate::member::{Member, Site};
+use crate::key_values::KeyValues;
+use crate::member::{Member, Process};
 use crate::node::{Host, Joining, Keeper, News};
-use crate::process::Process;
 use crate::{ClusterClock, Error, ErrorKind, images};
 
 /// A node's capacity under virtual time.
@@ -22,18 +22,18 @@ const VIRTUAL_CAPACITY: Capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30
 
 /// Makes the node that runs pods, and its Node object unless the cluster has it.
 pub(super) async fn join(
-    site: &Site,
+    process: &Process,
     member: &mut Member,
     news: &mpsc::UnboundedSender<News>,
 ) -> Result<Joining, Error> {
-    let (options, process) = (&site.settings, &Arc::clone(&member.process));
-    let (directory, address) = (site.directory_of(member.id), site.node_address(member.id));
-    let mut config = NodeConfig::new(site.name_of(member.id));
+    let (options, api) = (&process.settings, &Arc::clone(&member.api));
+    let (directory, address) = (process.directory_of(member.id), process.node_address(member.id));
+    let mut config = NodeConfig::new(process.name_of(member.id));
     config.service_account_tokens = true;
     #[cfg(target_os = "linux")]
-    if options.host_network && site.privileged.ready().await.is_ok() {
+    if options.host_network && process.privileged.ready().await.is_ok() {
         // Where the host's network leads there, containers ask the cluster's DNS.
-        config.cluster_dns = coracle_network::dns::address(&process.view()).into_iter().collect();
+        config.cluster_dns = coracle_network::dns::address(&api.replica.view()).into_iter().collect();
     }
     config.container_runtime_version = format!("wasmtime://{WASMTIME_VERSION}");
     let (placement, memory) = match options.clock {
@@ -53,30 +53,33 @@ pub(super) async fn join(
         // Nothing of the machine's shows: runs are alike on any.
         ClusterClock::Virtual => {
             config.capacity = options.capacity_or(|| VIRTUAL_CAPACITY);
-            let placement = Placement::Inline { wall: process.now().wall, seed: process.fork_rng().next_u64() };
+            let placement = Placement::Inline { wall: api.replica.now().wall, seed: api.fork_rng().next_u64() };
             (placement, Arc::new(NodeMemory::new(config.capacity.memory)))
         }
     };
     #[cfg(feature = "docker")]
-    let range = super::docker::free_range(site, process, &config).await;
+    let range = super::docker::free_range(process, api, &config).await;
     #[cfg(not(feature = "docker"))]
     let range = None;
-    config.labels.insert(process.node_role().into(), String::new());
-    register(process, &mut config, range).await?;
+    config.labels.insert(api.node_role(member.id).into(), String::new());
+    register(api, &mut config, range).await?;
     let host = Arc::new(Host {
         node: config.name.clone(),
         news: news.clone(),
         logs: Arc::clone(&process.logs),
-        process: Arc::downgrade(process),
+        key_values: Arc::new(KeyValues::new(Arc::clone(&api.replica), Arc::clone(&api.options))),
+        data_plane: Arc::downgrade(&api.data_plane),
     });
     let folder = directory.as_ref().map(DataDirectory::path);
-    protect(site, folder, &mut config)?;
+    protect(process, folder, &mut config)?;
     if options.clock == ClusterClock::System {
-        let (process, node, guests) = (Arc::clone(process), config.name.clone(), Arc::clone(&memory));
-        let meter = Meter { process, node, folder: folder.map_or_else(std::env::temp_dir, Path::to_owned), guests };
+        let (images, shutdown) = (Arc::clone(&process.images), api.replica.shutdown.clone());
+        let (node, guests) = (config.name.clone(), Arc::clone(&memory));
+        let meter =
+            Meter { images, shutdown, node, folder: folder.map_or_else(std::env::temp_dir, Path::to_owned), guests };
         member.spawn("the measurement of the machine", meter.run(news.clone()));
     }
-    let runtime = Making { site, process, folder, placement, memory, host }.runtimes(&mut config)?;
+    let runtime = Making { process, folder, placement, memory, host }.runtimes(&mut config)?;
     let (keeper, checkpoint) = match directory {
         Some(directory) => {
             let (keeper, checkpoint) = Keeper::open(directory, &config.name);
@@ -85,18 +88,18 @@ pub(super) async fn join(
         None => (None, None),
     };
     config.checkpoints = keeper.is_some();
-    let agent = NodeAgent::new(config, checkpoint, process.fork_rng());
+    let agent = NodeAgent::new(config, checkpoint, api.fork_rng());
     Ok(Joining { agent, runtime, keeper })
 }
 
 /// Names the paths that no pod may mount. All members of the process share the data directory, and `folder` is this member's part.
-fn protect(site: &Site, folder: Option<&Path>, config: &mut NodeConfig) -> Result<(), Error> {
+fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) -> Result<(), Error> {
     let absolute = |path: &Path| {
         let failed = |source| Error::new(ErrorKind::Invalid, format!("cannot find {}", path.display())).because(source);
         std::path::absolute(path).map_err(failed)
     };
-    let of_data = site.directory.iter().flat_map(|directory| [directory.path(), directory.sealer().path()]);
-    let named = site.settings.key_dir.iter().chain(&site.settings.protected_paths).map(AsRef::as_ref);
+    let of_data = process.directory.iter().flat_map(|directory| [directory.path(), directory.sealer().path()]);
+    let named = process.settings.key_dir.iter().chain(&process.settings.protected_paths).map(AsRef::as_ref);
     config.protected_paths = of_data.chain(named).map(absolute).collect::<Result<_, _>>()?;
     config.volumes_dir = folder.map(|folder| absolute(&folder.join(crate::claims::VOLUMES))).transpose()?;
     Ok(())
@@ -104,7 +107,6 @@ fn protect(site: &Site, folder: Option<&Path>, config: &mut NodeConfig) -> Resul
 
 /// The inputs for creating a node's runtimes.
 pub(super) struct Making<'a> {
-    pub(super) site: &'a Site,
     pub(super) process: &'a Process,
     /// The member's data directory.
     pub(super) folder: Option<&'a Path>,
@@ -117,7 +119,7 @@ impl Making<'_> {
     /// Starts the runtimes and describes them in the node's configuration.
     fn runtimes(self, config: &mut NodeConfig) -> Result<Arc<dyn Runtime>, Error> {
         #[cfg(feature = "docker")]
-        if let Some(socket) = super::docker::socket(&self.site.settings) {
+        if let Some(socket) = super::docker::socket(&self.process.settings) {
             return super::docker::beside_wasm(&self, config, socket);
         }
         let wasm = self.wasm(config, Arc::clone(&self.host))?;
@@ -126,7 +128,7 @@ impl Making<'_> {
 
     /// Starts the runtime for WebAssembly.
     pub(super) fn wasm(&self, config: &mut NodeConfig, host: Arc<dyn RuntimeHost>) -> Result<Arc<WasmRuntime>, Error> {
-        let (options, pods) = (&self.site.settings, config.capacity.pods);
+        let (options, pods) = (&self.process.settings, config.capacity.pods);
         let (builtin, registries) = (options.images.clone(), options.registries.0.clone());
         let (placement, memory) = (self.placement.clone(), Arc::clone(&self.memory));
         let wasm = images::start_wasm(self.folder, pods, placement, memory, builtin, registries, host)?;

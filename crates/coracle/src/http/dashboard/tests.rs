@@ -28,7 +28,7 @@ fn request(token: &str, line: &str, headers: &[(&str, &str)], body: &Value) -> h
 }
 
 async fn send(cluster: &Cluster, request: http::Request<Body>) -> Response<Body> {
-    crate::http::router(cluster.process()).oneshot(request).await.unwrap()
+    crate::http::router(cluster.server()).oneshot(request).await.unwrap()
 }
 
 async fn ask(cluster: &Cluster, token: &str, line: &str, headers: &[(&str, &str)]) -> Response<Body> {
@@ -95,7 +95,7 @@ async fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
 async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
     let cluster = cluster().await;
     let mut certified = request("", LINKS, &[], &json!({}));
-    let expires = cluster.process().now().wall + Duration::from_mins(1);
+    let expires = cluster.server().replica.now().wall + Duration::from_mins(1);
     certified.extensions_mut().insert(Certified { user: UserInfo::admin("joe"), expires });
     let offer = value(send(&cluster, certified).await).await;
     let short = redeem(&cluster, offer["links"][0].as_str().unwrap().split_once('=').unwrap().1).await.unwrap();
@@ -162,7 +162,7 @@ async fn a_user_sees_only_the_calls_within_readable_namespaces() {
             pod["metadata"]["uid"].as_str().unwrap().into(),
             Destination { host: format!("a.{namespace}.svc"), port: 80 },
         );
-        drop(coracle_network::dialer::dial_from_pod(&cluster.process().data_plane, &from, &to).await);
+        drop(coracle_network::dialer::dial_from_pod(&cluster.server().api.data_plane, &from, &to).await);
     }
     let calls =
         async |token| value(ask(&cluster, token, "GET /coracle/v1/dashboard/calls", &[]).await).await["items"].take();

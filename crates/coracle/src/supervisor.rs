@@ -1,0 +1,57 @@
+//! The end of a member: after a fault, after its removal, or by an order.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use coracle_raft::MemberId;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+/// An order to the embedding program about one of its members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Stop it.
+    Stop(MemberId),
+    /// Start it again.
+    Start(MemberId),
+}
+
+/// Stops a member, and its process where that has no other.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    /// Cancelled when this member stops.
+    pub(crate) member: CancellationToken,
+    /// Cancelled when every member of the process stops.
+    pub(crate) process: CancellationToken,
+    /// Whether the process has one member.
+    pub(crate) is_single: bool,
+    /// The reason of the first member of the process that failed.
+    pub(crate) failure: Arc<OnceLock<String>>,
+    /// Whether this member was removed from the cluster.
+    pub(crate) removed: AtomicBool,
+    /// The queue of orders to the embedding program.
+    pub(crate) orders: mpsc::Sender<Order>,
+}
+
+impl Supervisor {
+    /// Stops this member after a fatal error, and the process if it has no other member.
+    pub(crate) fn fail(&self, why: String) {
+        tracing::error!(why, "a member stops");
+        let _ = self.failure.set(why);
+        self.member.cancel();
+        if self.is_single {
+            self.stop_process();
+        }
+    }
+
+    /// Stops this member, because the cluster has removed it.
+    pub(crate) fn leave(&self) {
+        self.removed.store(true, Ordering::Relaxed);
+        self.member.cancel();
+    }
+
+    /// Stops every member of the process.
+    pub(crate) fn stop_process(&self) {
+        self.process.cancel();
+    }
+}
