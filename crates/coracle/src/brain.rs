@@ -2,8 +2,8 @@
 //!
 //! It runs on a thread of its own, or inline on the caller's runtime; it waits for nothing but its next input.
 
-mod diary;
 mod inbox;
+mod slow_log;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use coracle_api::Revision;
 use coracle_base::Now;
 use coracle_disk::{MemoryDisk, Saving, Wal};
 use coracle_engine::{
-    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, Priority, ProposalId, Settled,
-    clock_jumped,
+    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, Priority, ProposalId,
+    ProposalOutcome, clock_jumped,
 };
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark, Status};
 use coracle_store::{Store, StoreOptions, Transaction, View};
@@ -42,7 +42,7 @@ pub(crate) enum Message {
     /// An input that needs no reply.
     Input(Input),
     /// A transaction, and where its outcome goes.
-    Submit(Transaction, oneshot::Sender<Settled>),
+    Submit(Transaction, oneshot::Sender<ProposalOutcome>),
     /// A request must see everything that was acknowledged before it.
     Read(oneshot::Sender<Result<(), Interrupted>>),
     /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
@@ -118,7 +118,7 @@ pub(crate) struct Brain {
 /// The requests and messages that wait for an output of the control plane.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
-    proposals: BTreeMap<ProposalId, oneshot::Sender<Settled>>,
+    proposals: BTreeMap<ProposalId, oneshot::Sender<ProposalOutcome>>,
     next_proposal: u64,
     reads: BTreeMap<ReadId, oneshot::Sender<Result<(), Interrupted>>>,
     next_read: u64,
@@ -131,7 +131,7 @@ pub(crate) struct Waits {
     next: Vec<Input>,
     /// The revision and Raft group at the last check of the member list.
     listed: Option<(Revision, Membership)>,
-    diary: diary::Diary,
+    slow_log: slow_log::SlowLog,
 }
 
 impl std::fmt::Debug for Brain {
@@ -231,7 +231,7 @@ impl Brain {
     }
 
     fn step(&mut self, input: Input) {
-        let (name, before) = (self.waits.diary.note(&input), self.plane.view().revision());
+        let (name, before) = (self.waits.slow_log.note(&input), self.plane.view().revision());
         let mut inputs = vec![input];
         let now = self.clock.now();
         if clock_jumped(self.last_step, now) {
@@ -252,7 +252,7 @@ impl Brain {
             }
         }
         let revisions = self.plane.view().revision().0.saturating_sub(before.0);
-        self.waits.diary.stepped(self.id, (now.mono, self.last_step.mono), name, revisions);
+        self.waits.slow_log.stepped(self.id, (now.mono, self.last_step.mono), name, revisions);
     }
 
     /// Publishes the new view before any client learns that its write succeeded.
@@ -275,9 +275,9 @@ impl Brain {
                 }
                 Disk::None => self.waits.written = Some(id),
             },
-            Output::Settled(id, settled) => {
+            Output::Outcome(id, outcome) => {
                 if let Some(reply) = self.waits.proposals.remove(&id) {
-                    let _ = reply.send(settled);
+                    let _ = reply.send(outcome);
                 }
             }
             Output::Readable(id) => self.answer_read(id, Ok(())),
@@ -304,7 +304,7 @@ impl Brain {
             },
             Output::SendSnapshot { to, message, mark } => self.send_snapshot(to, message, mark),
             Output::Installed(mark) => tracing::info!(index = mark.index, "installed another member's snapshot"),
-            Output::Leader(leader) => self.waits.diary.leader_changed(self.id, leader, self.last_step.mono),
+            Output::Leader(leader) => self.waits.slow_log.leader_changed(self.id, leader, self.last_step.mono),
             Output::Membership(membership) => tracing::info!(member = self.id.0, ?membership, "the members changed"),
             Output::Outdated { cluster, own } => self.supervisor.fail(format!(
                 "the cluster is of feature level {cluster}, and this version of Coracle knows {own}: start the member with a newer one"

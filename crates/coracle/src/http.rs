@@ -281,7 +281,7 @@ async fn answer(
     };
     // The client sets the pace of the rest, so the request gives up its slot.
     drop(turn);
-    let place = || flow.map(Flow::stream).transpose();
+    let permit = || flow.map(Flow::stream).transpose();
     match answer {
         Answer::Response(mut response) => {
             audited.answered(&response);
@@ -294,18 +294,18 @@ async fn answer(
         Answer::List(listing) => Ok(body::list(*listing, parts)),
         Answer::Watch(watcher) => {
             audited.streams();
-            let place = place()?;
+            let permit = permit()?;
             match websocket::asked(parts).await? {
-                Some(websocket) => watch::tell(server, watcher, place, websocket, &parts.headers),
-                None => Ok(watch::respond(server, watcher, place)),
+                Some(websocket) => watch::tell(server, watcher, permit, websocket, &parts.headers),
+                None => Ok(watch::respond(server, watcher, permit)),
             }
         }
         Answer::Tunnel(tunnel) => {
             dashboard::check_tunnel(parts, &tunnel)?;
             audited.streams();
-            let place = place()?;
+            let permit = permit()?;
             let mut response = if let Some((network, member)) = tunnel::elsewhere(server, &tunnel) {
-                network.pass_on(member, &user, parts, passed_on, place.clone()).await?
+                network.pass_on(member, &user, parts, passed_on, permit.clone()).await?
             } else {
                 // The pod itself answers a proxied WebSocket upgrade.
                 let websocket = if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
@@ -313,10 +313,10 @@ async fn answer(
                 } else {
                     websocket::asked(parts).await?
                 };
-                tunnel::respond(server, tunnel, websocket, (parts, place.clone()), passed_on).await?
+                tunnel::respond(server, tunnel, websocket, (parts, permit.clone()), passed_on).await?
             };
             dashboard::sandbox(parts, &mut response);
-            Ok(response.map(|body| body::holding(body, place)))
+            Ok(response.map(|body| body::holding(body, permit)))
         }
     }
 }

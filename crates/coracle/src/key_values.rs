@@ -220,8 +220,8 @@ async fn write(
 }
 
 async fn propose(store: &KeyValues, transaction: Transaction) -> Result<Result<(), Refused>, KeyValueError> {
-    let settled = store.replica.propose_to_a_leader(transaction).await;
-    Ok(settled.map_err(unanswered)?.map(drop))
+    let outcome = store.replica.propose_to_a_leader(transaction).await;
+    Ok(outcome.map_err(unanswered)?.map(drop))
 }
 
 async fn pause(tries: u32) {

@@ -50,7 +50,6 @@
 #![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only calls to Docker Engine await"))]
 
 mod api_server;
-mod attendance;
 mod audit;
 mod auth;
 mod backup;
@@ -70,6 +69,8 @@ mod key_values;
 mod limits;
 mod logs;
 mod member;
+mod member_file;
+mod member_health;
 mod metrics;
 mod node;
 mod peers;
@@ -81,7 +82,6 @@ mod registries;
 mod replica;
 mod restart;
 mod scale_from_zero;
-mod seat;
 mod settings;
 mod signer;
 mod start;
@@ -104,12 +104,12 @@ pub use data_plane::help_host_network;
 pub use error::{Error, ErrorKind};
 pub use images::{ImageDetails, ImageDirectory, ImageRecord};
 pub use limits::Limits;
+pub use member_file::{last_address, last_members};
 #[cfg(feature = "docker")]
 pub use recovery::delete_container_files;
 pub use recovery::{Recovered, delete_data, recover, rotate_keys};
 #[cfg(feature = "wasm")]
 pub use registries::{Registries, push_image};
-pub use seat::{last_address, last_members};
 pub use tls::CertificateRequest;
 
 /// The key or passphrase that opens a backup.

@@ -31,7 +31,6 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::api_server::ApiServer;
-use crate::attendance::Origin;
 use crate::audit::AuditLog;
 use crate::auth::Authenticator;
 use crate::brain::{self, Brain, Disk, Waits};
@@ -46,6 +45,8 @@ use crate::identity::Identity;
 use crate::images::Images;
 use crate::join::Gate;
 use crate::logs::LogStore;
+use crate::member_file::MemberFile;
+use crate::member_health::Origin;
 use crate::metrics::Metrics;
 use crate::node::{NodeLoop, Nodes};
 use crate::peers::credentials::{Credentials, member_key};
@@ -54,7 +55,6 @@ use crate::peers::{Network, Peers, search};
 use crate::presence::Presence;
 use crate::reconciler::Reconciler;
 use crate::replica::Replica;
-use crate::seat::Seat;
 use crate::supervisor::{Order, Supervisor};
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
@@ -87,7 +87,7 @@ pub(crate) struct Process {
     /// The address of each member of this process. A restarted member takes it again.
     pub(crate) addresses: RwLock<BTreeMap<MemberId, SocketAddr>>,
     /// Which member of a cluster of several machines this is, where it can be one.
-    pub(crate) seat: Option<Seat>,
+    pub(crate) member_file: Option<MemberFile>,
     pub(crate) shutdown: CancellationToken,
     pub(crate) audit: Option<Arc<AuditLog>>,
     /// The reason of the first member that failed.
@@ -122,20 +122,20 @@ struct Task {
 impl Process {
     /// The ids of the members that this process has.
     pub(crate) fn members(&self) -> impl Iterator<Item = MemberId> + use<> {
-        let first = self.seat.as_ref().map_or(1, |seat| seat.id.0);
+        let first = self.member_file.as_ref().map_or(1, |member_file| member_file.id.0);
         (first..first + self.settings.members_or_one()).map(MemberId)
     }
 
     /// Opens the way to other machines, where this process can have peers there.
     pub(crate) fn connect(&self, address: Option<SocketAddr>) -> Result<(), Error> {
-        let (Some(seat), Some(directory), Some(address)) = (&self.seat, &self.directory, address) else {
+        let (Some(member_file), Some(directory), Some(address)) = (&self.member_file, &self.directory, address) else {
             return Ok(());
         };
         let key = member_key(directory)?;
-        let credentials = Credentials::new(seat.id, self.identity.peer_authority.clone(), key)?;
+        let credentials = Credentials::new(member_file.id, self.identity.peer_authority.clone(), key)?;
         let incoming = Incoming::new(directory.clone());
-        let network = Network::new(seat.id, credentials, address.port(), incoming, self.shutdown.clone());
-        network.roster.update(seat.members.clone());
+        let network = Network::new(member_file.id, credentials, address.port(), incoming, self.shutdown.clone());
+        network.roster.update(member_file.members.clone());
         self.peers.connect(network);
         Ok(())
     }
@@ -150,7 +150,9 @@ impl Process {
 
     /// The name of a member, which its node has, too.
     pub(crate) fn name_of(&self, id: MemberId) -> String {
-        self.seat.as_ref().map_or_else(|| start::name_of(&self.settings, id), |seat| seat.name.clone())
+        self.member_file
+            .as_ref()
+            .map_or_else(|| start::name_of(&self.settings, id), |member_file| member_file.name.clone())
     }
 
     /// Whether this process has one member, the others on other machines if there are any.
@@ -164,7 +166,7 @@ impl Process {
     }
 
     fn raft(&self, id: MemberId) -> Config {
-        let joined = self.seat.as_ref().is_some_and(|seat| seat.joined);
+        let joined = self.member_file.as_ref().is_some_and(|member_file| member_file.joined);
         let config = if joined { Config::joining(id) } else { Config::single(id) };
         let voters = if joined { Vec::new() } else { self.members().collect() };
         let config = Config { voters, ..config };
@@ -331,7 +333,7 @@ impl Member {
             last_step: process.clock.now(),
             waits: Waits::default(),
         };
-        let brain = place(brain, process.settings.clock)?;
+        let brain = spawn_brain(brain, process.settings.clock)?;
         let (leads, node_address) = (api.replica.leads.clone(), watch::Sender::new(None));
         Ok(Self { id, api, server, node_address, leads, brain, tasks: Vec::new(), lock })
     }
@@ -367,12 +369,12 @@ impl Member {
     /// Serves HTTPS, and other members where there is a network.
     pub(crate) fn serve(&mut self, process: &Process, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
         let server = Arc::clone(&self.server);
-        let (authority, seat) =
-            (process.identity.authority.clone(), process.directory.clone().zip(process.seat.clone()));
+        let (authority, member_file) =
+            (process.identity.authority.clone(), process.directory.clone().zip(process.member_file.clone()));
         let presence = Presence::new(
             authority,
             process.peers.network().cloned(),
-            seat,
+            member_file,
             self.id,
             address,
             server.api.options.ranges.service_network,
@@ -422,7 +424,7 @@ pub(crate) async fn watched(name: &str, task: impl Future<Output = ()> + Send + 
 }
 
 /// Puts the brain on a thread of its own, or beside the caller under virtual time.
-fn place(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
+fn spawn_brain(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     if clock == ClusterClock::Virtual {
         return Ok(tokio::spawn(brain.run()));
     }

@@ -6,10 +6,10 @@ pub(crate) mod credentials;
 mod frame;
 mod network;
 mod passage;
+mod revocable;
 mod roster;
 pub(crate) mod search;
 pub(crate) mod snapshot;
-mod tied;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, RwLock};

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 
 use crate::Error;
 use crate::member::advertised;
+use crate::member_file::MemberFile;
 use crate::peers::Network;
 use crate::replica::Replica;
-use crate::seat::Seat;
 use crate::tls::{Authority, ServerCertificate};
 
 /// The interval between checks of the machine's addresses.
@@ -39,7 +39,7 @@ pub(crate) struct Presence {
     pub(crate) certificate: Arc<ServerCertificate>,
     network: Option<Arc<Network>>,
     /// The file that lists the known members for the next start.
-    seat: Option<(DataDirectory, Seat)>,
+    member_file: Option<(DataDirectory, MemberFile)>,
 }
 
 impl Presence {
@@ -47,7 +47,7 @@ impl Presence {
     pub(crate) fn new(
         authority: Authority,
         network: Option<Arc<Network>>,
-        seat: Option<(DataDirectory, Seat)>,
+        member_file: Option<(DataDirectory, MemberFile)>,
         id: MemberId,
         listening: SocketAddr,
         service_network: Ipv4Addr,
@@ -55,7 +55,7 @@ impl Presence {
         let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
         let addresses = addresses(listening.ip());
         let certificate = ServerCertificate::new(authority, &names(&addresses, listening, service))?;
-        Ok(Self { id, listening, service, addresses, certificate, network, seat })
+        Ok(Self { id, listening, service, addresses, certificate, network, member_file })
     }
 
     /// Keeps certificates and the list of members as the machine is, until the member stops.
@@ -94,13 +94,13 @@ impl Presence {
 
     /// Stores the member list beside the log, so that a waiting start can name the missing members.
     fn remember(&mut self, view: &View) {
-        let Some((directory, seat)) = &mut self.seat else { return };
+        let Some((directory, member_file)) = &mut self.member_file else { return };
         let members = MemberRecord::all(view);
-        if members.is_empty() || seat.members == members {
+        if members.is_empty() || member_file.members == members {
             return;
         }
-        seat.members = members;
-        if let Err(error) = seat.write(directory) {
+        member_file.members = members;
+        if let Err(error) = member_file.write(directory) {
             tracing::warn!(%error, "cannot save the list of members beside the log");
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_base::{Instant, Now};
 use coracle_engine::{
-    ControlPlane, Input, Interrupted, Proposal, Published, QuorumLoss, Readiness, Settled, Wait, Waited,
+    ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness, Wait, Waited,
 };
 use coracle_raft::MemberId;
 use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
@@ -236,16 +236,16 @@ impl Replica {
     }
 
     /// `None`: the brain has ended.
-    async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<Settled>> {
+    async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<ProposalOutcome>> {
         let (reply, outcome) = oneshot::channel();
         self.brain.send(Message::Submit(transaction, reply)).await.then_some(outcome)
     }
 
     async fn outcome(
         &self,
-        submitted: Option<oneshot::Receiver<Settled>>,
+        submitted: Option<oneshot::Receiver<ProposalOutcome>>,
         until: Instant,
-    ) -> Result<Settled, Interrupted> {
+    ) -> Result<ProposalOutcome, Interrupted> {
         let outcome = submitted.ok_or(Interrupted::Closed)?;
         tokio::select! {
             biased;

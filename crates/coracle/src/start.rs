@@ -24,7 +24,7 @@ use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::identity::Identity;
 use crate::member::{Member, Process};
-use crate::seat::Seat;
+use crate::member_file::MemberFile;
 use crate::tls::random_token;
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, ErrorKind, http, join, settings};
 
@@ -65,19 +65,20 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         let directory = opened.transpose()?;
         let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
         let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);
-        let seat = take_seat(&options, directory.as_ref(), life, address).await?;
+        let member_file = open_member_file(&options, directory.as_ref(), life, address).await?;
         if let Some(directory) = &directory {
-            let first = seat.as_ref().map_or(MemberId(1), |seat| seat.id);
+            let first = member_file.as_ref().map_or(MemberId(1), |member_file| member_file.id);
             // A member that joined just now has its log already.
-            let life = if seat.as_ref().is_some_and(|seat| seat.joined) { Life::Known } else { life };
+            let life =
+                if member_file.as_ref().is_some_and(|member_file| member_file.joined) { Life::Known } else { life };
             for id in (first.0..first.0 + options.members_or_one()).map(MemberId) {
                 coracle_disk::prepare(&directory.of_member(id, options.members_or_one()), id, life)?;
             }
         }
-        if let Some(seat) = &seat
+        if let Some(member_file) = &member_file
             && let Some(listener) = listeners.remove(&MemberId(1))
         {
-            listeners.insert(seat.id, listener);
+            listeners.insert(member_file.id, listener);
         }
         let identity = match &directory {
             Some(directory) => Identity::kept_in(directory, options.pod_range)?,
@@ -115,7 +116,7 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
             open_ports: Arc::default(),
             disks: Mutex::default(),
             addresses: RwLock::new(addresses),
-            seat,
+            member_file,
             shutdown: CancellationToken::new(),
             audit,
             failure: Arc::default(),
@@ -263,41 +264,41 @@ async fn listen(options: &ClusterBuilder) -> Result<Listeners, Error> {
     Ok(listeners)
 }
 
-/// The seat of a member that can have remote peers: the stored one, the founder's, or a new one from joining. `None` where no member
+/// The member file of a member that can have remote peers: the stored one, the founder's, or a new one from joining. `None` where no member
 /// can join.
-async fn take_seat(
+async fn open_member_file(
     options: &ClusterBuilder,
     directory: Option<&DataDirectory>,
     life: Life,
     address: Option<SocketAddr>,
-) -> Result<Option<Seat>, Error> {
+) -> Result<Option<MemberFile>, Error> {
     let (Some(directory), Some(address), 1) = (directory, address, options.members_or_one()) else { return Ok(None) };
-    // A seat without keys was asked for, and the answer did not get to the disk.
-    let found = Seat::read(directory.path())?.filter(|_| life == Life::Known);
-    let mut seat = match (found, &options.join) {
+    // A member file without keys was asked for, and the answer did not get to the disk.
+    let found = MemberFile::read(directory.path())?.filter(|_| life == Life::Known);
+    let mut member_file = match (found, &options.join) {
         (Some(_), Some(join)) if !join.is_for(directory) => {
             return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
         }
-        (Some(seat), _) => seat,
+        (Some(member_file), _) => member_file,
         (None, Some(join)) => {
             if life == Life::Known {
                 return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
             }
             join::join(join, directory, name_of(options, MemberId(1)), address).await?
         }
-        (None, None) => Seat::founder(name_of(options, MemberId(1))),
+        (None, None) => MemberFile::founder(name_of(options, MemberId(1))),
     };
-    match seat.listen.replace(address) {
-        None => seat.write(directory)?,
+    match member_file.listen.replace(address) {
+        None => member_file.write(directory)?,
         Some(last) if last == address => {}
         // A full disk must not stop the start.
         Some(_) => {
-            if let Err(error) = seat.write(directory) {
+            if let Err(error) = member_file.write(directory) {
                 tracing::warn!(%error, "the new address is not kept, so the next start needs it again");
             }
         }
     }
-    Ok(Some(seat))
+    Ok(Some(member_file))
 }
 
 fn other_cluster(directory: &DataDirectory) -> String {

@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use crate::http::HttpServer;
 use crate::http::Outside;
-use crate::http::fair::StreamPlace;
+use crate::http::fair::StreamPermit;
 use crate::logs::{Instance, LogQuery, LogStore};
 use crate::peers::Network;
 
@@ -35,7 +35,7 @@ pub(crate) async fn respond(
     server: &Arc<HttpServer>,
     tunnel: TunnelSpec,
     websocket: Option<WebSocketUpgrade>,
-    (parts, permit): (&Parts, Option<Arc<StreamPlace>>),
+    (parts, permit): (&Parts, Option<Arc<StreamPermit>>),
     body: Body,
 ) -> Result<Response<Body>, Status> {
     let plane = || Arc::clone(&server.api.data_plane);

@@ -24,7 +24,7 @@ use crate::members::{MEMBERS, MemberRecord, Wants};
 use crate::quorum::QuorumMonitor;
 use crate::reserve::Reserve;
 use crate::statistics::{Counts, Statistics};
-use crate::{Input, Output, PeerMessage, QuorumLoss, Readiness, Settled};
+use crate::{Input, Output, PeerMessage, ProposalOutcome, QuorumLoss, Readiness};
 
 use propose::{Batch, Queue};
 
@@ -303,7 +303,7 @@ impl ControlPlane {
             Input::LinksDown(down) => {
                 if self.quorum.checked(now.mono, down) {
                     // A write whose client has heard of the loss must not go to the next leader.
-                    self.give_up_waiting(&Settled::NotLeader, out);
+                    self.give_up_waiting(&ProposalOutcome::NotLeader, out);
                 }
             }
             Input::ClockJumped => {
@@ -397,8 +397,8 @@ impl ControlPlane {
                 self.next_look = now.mono;
                 self.belongs(membership, out);
             }
-            raft::Output::Dropped(id) => self.dropped(id, &Settled::NotLeader, out),
-            raft::Output::Unknown(id) => self.dropped(id, &Settled::Unknown, out),
+            raft::Output::Dropped(id) => self.dropped(id, &ProposalOutcome::NotLeader, out),
+            raft::Output::Unknown(id) => self.dropped(id, &ProposalOutcome::Unknown, out),
             raft::Output::Refused(_, why) => tracing::warn!(%why, "the members are not changed"),
             raft::Output::Leading(term) => {
                 self.leading = Some(term);
@@ -471,7 +471,7 @@ impl ControlPlane {
         self.view = self.store.view();
         self.forwards.applied(index, term, &results);
         let own = origins.into_iter().zip(results).filter_map(|(origin, result)| Some((origin.own()?, result)));
-        out.extend(own.map(|(id, result)| Output::Settled(id, Settled::Applied(result))));
+        out.extend(own.map(|(id, result)| Output::Outcome(id, ProposalOutcome::Applied(result))));
         self.observe(&before);
     }
 

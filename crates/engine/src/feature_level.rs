@@ -86,7 +86,7 @@ impl ControlPlane {
 
     /// Drops the outcomes of the member's own proposals, which no client waits for.
     pub(crate) fn forget_own(out: &mut Vec<Output>) {
-        out.retain(|output| !matches!(output, Output::Settled(OWN_PROPOSAL, _)));
+        out.retain(|output| !matches!(output, Output::Outcome(OWN_PROPOSAL, _)));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tracks forwarded transactions, on the forwarding member and on the leader.
 //!
-//! A member sends no transaction twice. Its own log settles every transaction that may have been appended. A transaction that was
+//! A member sends no transaction twice. Its own log shows the outcome of every transaction that may have been appended. A transaction that was
 //! never appended can be retried. Any other outcome is reported as unknown.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,7 +10,7 @@ use coracle_base::Instant;
 use coracle_raft::MemberId;
 use coracle_store::{Applied, Refused, Transaction};
 
-use crate::{ProposalId, Settled};
+use crate::{ProposalId, ProposalOutcome};
 
 /// How many forwarded transactions are on their way at most.
 pub(crate) const WAITING_MAX: usize = 16_384;
@@ -34,7 +34,7 @@ pub(crate) struct Forwards {
     bytes: usize,
     recent: VecDeque<(u64, u64, Vec<Outcome>)>,
     applied: u64,
-    settled: Vec<(ProposalId, Settled)>,
+    outcomes: Vec<(ProposalId, ProposalOutcome)>,
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Forwards {
             bytes: 0,
             recent: VecDeque::new(),
             applied: 0,
-            settled: Vec::new(),
+            outcomes: Vec::new(),
         }
     }
 
@@ -107,11 +107,11 @@ impl Forwards {
             if index > self.applied {
                 continue;
             }
-            let settled = match self.recent.iter().find(|(recent, ..)| *recent == index) {
+            let result = match self.recent.iter().find(|(recent, ..)| *recent == index) {
                 Some((_, applied, outcomes)) => outcome(term, position, *applied, outcomes),
-                None => Settled::Unknown,
+                None => ProposalOutcome::Unknown,
             };
-            self.settle(number, settled);
+            self.finish(number, result);
         }
     }
 
@@ -122,7 +122,7 @@ impl Forwards {
         }
         for number in numbers {
             if self.waiting.get(&number).is_some_and(|waiting| waiting.place.is_none()) {
-                self.settle(number, Settled::NotLeader);
+                self.finish(number, ProposalOutcome::NotLeader);
             }
         }
     }
@@ -134,20 +134,20 @@ impl Forwards {
             self.recent.clear();
             return;
         }
-        let mut settled = Vec::new();
+        let mut ended = Vec::new();
         for (number, waiting) in &self.waiting {
             let became = match waiting.place {
                 Some((place, position)) if place == index => outcome(waiting.term, position, term, outcomes),
                 // Terms never fall along a log, so no entry of an earlier term can follow.
-                Some(_) if waiting.term < term => Settled::NotLeader,
+                Some(_) if waiting.term < term => ProposalOutcome::NotLeader,
                 // It may stand before this entry or have gone nowhere.
-                None if waiting.term < term => Settled::Unknown,
+                None if waiting.term < term => ProposalOutcome::Unknown,
                 _ => continue,
             };
-            settled.push((*number, became));
+            ended.push((*number, became));
         }
-        for (number, became) in settled {
-            self.settle(number, became);
+        for (number, became) in ended {
+            self.finish(number, became);
         }
         if self.waiting.values().any(|waiting| waiting.place.is_none()) {
             self.recent.push_back((index, term, outcomes.to_vec()));
@@ -170,7 +170,7 @@ impl Forwards {
             .map(|(number, _)| *number)
             .collect();
         for number in passed {
-            self.settle(number, Settled::Unknown);
+            self.finish(number, ProposalOutcome::Unknown);
         }
     }
 
@@ -180,29 +180,29 @@ impl Forwards {
         let old = self.waiting.iter().take_while(|(_, waiting)| now.saturating_since(waiting.since) > WORD_WAIT);
         let expired: Vec<u64> = old.filter(|(_, waiting)| waiting.place.is_none()).map(|(number, _)| *number).collect();
         for number in expired {
-            self.settle(number, Settled::Unknown);
+            self.finish(number, ProposalOutcome::Unknown);
         }
     }
 
     /// The outcomes since the last call.
-    pub(crate) fn take_settled(&mut self) -> Vec<(ProposalId, Settled)> {
-        std::mem::take(&mut self.settled)
+    pub(crate) fn take_outcomes(&mut self) -> Vec<(ProposalId, ProposalOutcome)> {
+        std::mem::take(&mut self.outcomes)
     }
 
-    fn settle(&mut self, number: u64, settled: Settled) {
+    fn finish(&mut self, number: u64, result: ProposalOutcome) {
         if let Some(waiting) = self.waiting.remove(&number) {
             self.bytes -= waiting.bytes;
-            self.settled.push((waiting.proposal, settled));
+            self.outcomes.push((waiting.proposal, result));
         }
     }
 }
 
 /// The outcome of a transaction whose index was applied: another term there means another entry.
-fn outcome(term: u64, position: usize, applied: u64, outcomes: &[Outcome]) -> Settled {
+fn outcome(term: u64, position: usize, applied: u64, outcomes: &[Outcome]) -> ProposalOutcome {
     if term != applied {
-        return Settled::NotLeader;
+        return ProposalOutcome::NotLeader;
     }
-    outcomes.get(position).map_or(Settled::Unknown, |outcome| Settled::Applied(outcome.clone()))
+    outcomes.get(position).map_or(ProposalOutcome::Unknown, |outcome| ProposalOutcome::Applied(outcome.clone()))
 }
 
 /// The numbers that a leader has accepted from each member in its term, so that it ignores duplicates.

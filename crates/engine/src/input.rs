@@ -56,7 +56,7 @@ pub enum Input {
     HandOver,
     /// Everything up to this batch is durable.
     Persisted(PersistId),
-    /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full: see [`crate::Settled::DiskFull`].
+    /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full: see [`crate::ProposalOutcome::DiskFull`].
     Reserve(u8),
     /// A transaction that a request machine prepared. A member that does not lead forwards it.
     Submit(ProposalId, Transaction),

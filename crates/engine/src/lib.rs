@@ -36,7 +36,7 @@ pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};
 pub use members::{MEMBERS, MEMBERS_MAX, MemberRecord, Wants};
 pub use node_feed::NodeFeed;
 pub use node_set::{FAKE_CAPACITY, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput};
-pub use output::{Output, Settled};
+pub use output::{Output, ProposalOutcome};
 pub use peer::{PEER_MESSAGE_BYTES_MAX, PeerMessage};
 pub use quorum::QuorumLoss;
 pub use readiness::{Published, Readiness};

@@ -8,7 +8,7 @@ use crate::{ActionId, PeerMessage, ProposalId};
 
 /// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Settled {
+pub enum ProposalOutcome {
     /// The transaction reached apply, which accepted or refused it.
     Applied(Result<Applied, Refused>),
     /// There is no leader, or the leader changed before the proposal was applied. The proposal will never take effect. It can be
@@ -70,7 +70,7 @@ pub enum Output {
         own: u32,
     },
     /// A proposal's outcome; the view has it already.
-    Settled(ProposalId, Settled),
+    Outcome(ProposalId, ProposalOutcome),
     /// Take this request through the API server, with `term` in every transaction that comes of it, and tell
     /// [`crate::Input::Answered`].
     Prepare {

@@ -32,7 +32,7 @@ pub enum PeerMessage {
         /// The transactions, each with a number that the sender uses once in this start.
         transactions: Vec<(u64, Transaction)>,
     },
-    /// Where forwarded transactions stand in the log. They are settled when that index is applied.
+    /// Where forwarded transactions stand in the log. Their outcomes follow when that index is applied.
     Forwarded {
         /// The start of the receiver that forwarded them.
         boot: u64,

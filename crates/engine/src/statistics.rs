@@ -2,7 +2,7 @@
 
 use coracle_controllers::QueueStatistics;
 
-use crate::{Output, Settled};
+use crate::{Output, ProposalOutcome};
 
 /// A control plane's figures at one moment.
 #[derive(Clone, Debug)]
@@ -34,9 +34,9 @@ impl Counts {
         for output in outputs {
             match output {
                 Output::Leader(Some(_)) => self.leader_changes += 1,
-                Output::Settled(_, outcome) => {
+                Output::Outcome(_, outcome) => {
                     self.proposals_pending = self.proposals_pending.saturating_sub(1);
-                    self.proposals_failed += u64::from(!matches!(outcome, Settled::Applied(_)));
+                    self.proposals_failed += u64::from(!matches!(outcome, ProposalOutcome::Applied(_)));
                 }
                 _ => {}
             }

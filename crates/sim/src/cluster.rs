@@ -73,7 +73,7 @@ impl TestCluster {
     #[track_caller]
     pub fn settle(&mut self) {
         let start = self.world.steps;
-        while !self.world.is_settled() {
+        while !self.world.is_idle() {
             let Some(due) = self.world.next_due() else { break };
             self.world.step(due);
             assert!(self.world.steps - start < STEPS_MAX, "the cluster does not settle");
@@ -196,7 +196,7 @@ impl TestCluster {
     /// The same through a member, without waiting: whether it is answered or refused is in [`Self::history`].
     #[track_caller]
     pub fn apply_via(&mut self, member: MemberId, lines: &str) -> Vec<Ticket> {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         let objects = manifest::objects(lines).into_iter();
         objects.map(|object| self.submit_to(m, manifest::request(self.view(), object), None)).collect()
     }
@@ -204,7 +204,7 @@ impl TestCluster {
     /// Deletes an object through a member, without waiting.
     #[track_caller]
     pub fn delete_via(&mut self, member: MemberId, object: &str, propagation: Propagation) -> Ticket {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         self.submit_to(m, deletion(self.view(), object, propagation), None)
     }
 
@@ -231,7 +231,7 @@ impl TestCluster {
 
     /// The same through a member.
     pub fn submit_via(&mut self, member: MemberId, request: Request) -> Ticket {
-        let member = self.world.place(member);
+        let member = self.world.index_of(member);
         self.submit_to(member, request, None)
     }
 
@@ -287,7 +287,7 @@ impl TestCluster {
         let changes: Vec<usize> = self.world.followers.iter().map(|follower| follower.topic.len()).collect();
         for _ in 0..120 {
             let mut all = self.world.followers.iter().zip(&changes);
-            if all.all(|(follower, changes)| follower.place.has_heard(*changes)) {
+            if all.all(|(follower, changes)| follower.cursor.has_heard(*changes)) {
                 return;
             }
             self.run_for(Duration::from_millis(500));
@@ -367,14 +367,14 @@ impl TestCluster {
 
     /// The nodes whose process runs.
     pub fn running_nodes(&self) -> Vec<String> {
-        self.world.seats.iter().filter(|(_, seat)| seat.is_running()).map(|(name, _)| name.clone()).collect()
+        self.world.nodes.iter().filter(|(_, simulated)| simulated.is_running()).map(|(name, _)| name.clone()).collect()
     }
 
     /// How many containers run on a node.
     #[track_caller]
     pub fn running_containers(&mut self, node: &str) -> usize {
         let fake = self.world.members.iter().find_map(|member| member.fake_nodes.as_ref()?.fake_containers(node));
-        fake.unwrap_or_else(|| self.world.seat(node).running())
+        fake.unwrap_or_else(|| self.world.node_mut(node).running())
     }
 
     /// A line for each container that runs anywhere: its node, its pod's name and uid, its instance.

@@ -94,7 +94,7 @@ impl TestCluster {
     /// A client of a member.
     #[track_caller]
     pub fn via(&mut self, member: MemberId) -> Via<'_> {
-        let member = self.world.place(member);
+        let member = self.world.index_of(member);
         Via { cluster: self, member }
     }
 
@@ -166,20 +166,20 @@ impl TestCluster {
     /// Whether a member's disk is in the middle of a write.
     #[track_caller]
     pub fn is_writing(&self, member: MemberId) -> bool {
-        self.world.members[self.world.place(member)].is_writing()
+        self.world.members[self.world.index_of(member)].is_writing()
     }
 
     /// Kills a member's process.
     #[track_caller]
     pub fn crash(&mut self, member: MemberId) {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         self.world.crash_member(m);
     }
 
     /// Restarts a member from its disk.
     #[track_caller]
     pub fn restart(&mut self, member: MemberId) {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         self.world.start_member(m);
     }
 
@@ -212,7 +212,7 @@ impl TestCluster {
     /// Slows a member's disk by `factor` for a while.
     #[track_caller]
     pub fn slow_disk(&mut self, member: MemberId, factor: u32, time: Duration) {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         let until = self.world.now.mono + time;
         self.world.slow_disk(m, factor, until);
     }
@@ -226,7 +226,7 @@ impl TestCluster {
     #[track_caller]
     pub fn pause(&mut self, member: MemberId, time: Duration) {
         self.world.totals.add(Class::Pauses, 1);
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         let until = self.world.now.mono + time;
         self.world.pause_member(m, until);
     }
@@ -235,7 +235,7 @@ impl TestCluster {
     #[track_caller]
     pub fn set_clock(&mut self, member: MemberId, ahead: Duration) {
         self.world.totals.add(Class::ClockJumps, 1);
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         self.world.set_clock(m, ahead);
     }
 
@@ -248,7 +248,7 @@ impl TestCluster {
     /// A member's wall clock is a little ahead from the beginning: no noticeable jump.
     #[track_caller]
     pub(crate) fn skew_clock(&mut self, member: MemberId, ahead: Duration) {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         self.world.set_clock(m, ahead);
     }
 
@@ -271,20 +271,20 @@ impl TestCluster {
     /// Asks that a member leads.
     #[track_caller]
     pub fn transfer_lead(&mut self, to: MemberId) {
-        let m = self.world.place(self.leader_of(Side::All).unwrap_or(to));
+        let m = self.world.index_of(self.leader_of(Side::All).unwrap_or(to));
         self.world.tell_member(m, Input::TransferLead(to));
     }
 
     /// A backup of a member's state.
     #[track_caller]
     pub fn back_up(&self, member: MemberId) -> Backup {
-        self.world.back_up(self.world.place(member))
+        self.world.back_up(self.world.index_of(member))
     }
 
     /// Every member is lost, and this one begins again with a backup. The history restarts, because writes since the backup are lost.
     #[track_caller]
     pub fn restore(&mut self, member: MemberId, backup: &Backup) {
-        let m = self.world.place(member);
+        let m = self.world.index_of(member);
         self.world.restore(m, backup);
         let totals = self.totals();
         self.world.history = History::default();
@@ -339,7 +339,7 @@ impl TestCluster {
         let record = MemberRecord { id, name, addresses: Vec::new(), wants, identity: String::new() };
         let view = self.view();
         let transaction = record.update(view).or_else(|| record.create(view)).expect("the list has room");
-        let m = self.world.place(via);
+        let m = self.world.index_of(via);
         self.world.tell_member(m, Input::Submit(ProposalId(u64::MAX), transaction));
     }
 

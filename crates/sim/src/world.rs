@@ -19,7 +19,7 @@ use bytes::Bytes;
 use coracle_api::Response;
 use coracle_apiserver::ServerOptions;
 use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp};
-use coracle_engine::{ControlPlaneOptions, Input, Interrupted, Priority, Settled, Waited};
+use coracle_engine::{ControlPlaneOptions, Input, Interrupted, Priority, ProposalOutcome, Waited};
 use coracle_node::fake::Script;
 use coracle_raft::{Config, MemberId, PersistId};
 use coracle_runtime::RuntimeEvent;
@@ -33,7 +33,7 @@ use crate::trace::Trace;
 use crate::{Mutation, Totals};
 
 pub(crate) use member::Member;
-pub(crate) use node::Seat;
+pub(crate) use node::SimulatedNode;
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
 
@@ -174,8 +174,8 @@ impl fmt::Debug for Event {
             Self::Resume { flow, waited } => {
                 let how = match waited {
                     Waited::Read(Ok(())) => "may read",
-                    Waited::Submitted(Ok(Settled::Applied(Ok(_)))) => "is applied",
-                    Waited::Submitted(Ok(Settled::Applied(Err(_)))) => "is refused",
+                    Waited::Submitted(Ok(ProposalOutcome::Applied(Ok(_)))) => "is applied",
+                    Waited::Submitted(Ok(ProposalOutcome::Applied(Err(_)))) => "is refused",
                     Waited::Read(Err(_)) | Waited::Submitted(_) => "has no result",
                     Waited::SubmittedAll(_) => "has the outcomes of its round",
                     _ => "goes on",
@@ -226,7 +226,7 @@ pub(crate) struct World {
     settings: Settings,
     /// The member that the last event was for.
     stepped: Option<usize>,
-    pub(crate) seats: BTreeMap<String, Seat>,
+    pub(crate) nodes: BTreeMap<String, SimulatedNode>,
     pub(crate) scripts: BTreeMap<String, Script>,
     /// How webhooks answer, by name.
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
@@ -273,7 +273,7 @@ impl World {
             totals: Totals::default(),
             settings,
             stepped: None,
-            seats: BTreeMap::new(),
+            nodes: BTreeMap::new(),
             scripts: BTreeMap::new(),
             webhooks: BTreeMap::new(),
             history: History::default(),
@@ -316,9 +316,9 @@ impl World {
         self.settings.seed
     }
 
-    /// The place of a member in the list.
+    /// The index of a member in the list.
     #[track_caller]
-    pub(crate) fn place(&self, id: MemberId) -> usize {
+    pub(crate) fn index_of(&self, id: MemberId) -> usize {
         self.members.iter().position(|member| member.id == id).unwrap_or_else(|| panic!("there is no member {}", id.0))
     }
 
@@ -380,7 +380,7 @@ impl World {
     }
 
     /// Whether nothing is under way: only timers remain.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.work == 0 && self.next_due().is_none_or(|due| due > self.now.mono)
     }
 

@@ -416,10 +416,10 @@ fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> 
 
 /// Prints a line when a member joins, is lost or comes back, when the leader changes, and when the majority does. It never ends.
 async fn announce_members(cluster: &Cluster) {
-    let mut known = cluster.attendance();
+    let mut known = cluster.member_health();
     loop {
         tokio::time::sleep(ATTENDANCE_INTERVAL).await;
-        for line in known.update(cluster.attendance()) {
+        for line in known.update(cluster.member_health()) {
             say(&line);
         }
     }

@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 
 use super::request_body::RequestBody;
 use super::{body, method, passed_headers, query, upload};
-use crate::attendance::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use crate::http::HttpServer;
 use crate::join::{self, CA_PATH, JOIN_PATH};
+use crate::member_health::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use crate::settings;
 use crate::supervisor::Order;
 

@@ -87,7 +87,7 @@ impl Caller<'_> {
     }
 
     async fn status(&self) -> Overview {
-        let members = if self.check(MEMBERS).is_ok() { Some(self.server.roll_call().await) } else { None };
+        let members = if self.check(MEMBERS).is_ok() { Some(self.server.probe_members().await) } else { None };
         let machine = members.is_some().then(|| self.server.machine_facts());
         let namespace = self.request.param("namespace").unwrap_or_default();
         self.look(members.as_ref(), &[], |sight| coracle_why::overview(sight, namespace, machine))
@@ -109,7 +109,7 @@ impl Caller<'_> {
 
     async fn why(&self) -> Result<Explanation, Status> {
         let key = self.subject()?;
-        let members = self.check(MEMBERS).is_ok().then(|| self.server.attendance());
+        let members = self.check(MEMBERS).is_ok().then(|| self.server.member_health());
         let explain = |logs: &[Log]| self.look(members.as_ref(), logs, |sight| coracle_why::explain(sight, &key));
         let draft = explain(&[])?;
         if draft.wanted.is_empty() {

@@ -75,7 +75,7 @@ pub(crate) struct Turn {
 
 /// A place for a stream, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct StreamPlace {
+pub(crate) struct StreamPermit {
     queue: Arc<FairQueue>,
     client: Arc<str>,
 }
@@ -134,7 +134,7 @@ impl Flow {
     /// # Errors
     ///
     /// 429 when no place is free, or the client has too many.
-    pub(crate) fn stream(&self) -> Result<Arc<StreamPlace>, Status> {
+    pub(crate) fn stream(&self) -> Result<Arc<StreamPermit>, Status> {
         self.queue.stream(&self.client)
     }
 
@@ -215,7 +215,7 @@ impl FairQueue {
         Ok(Asked::Wait(receiver))
     }
 
-    fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPlace>, Status> {
+    fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPermit>, Status> {
         let mut state = self.lock();
         let State { streams, clients, .. } = &mut *state;
         let (key, client) = self.client(clients, name);
@@ -227,7 +227,7 @@ impl FairQueue {
         }
         *streams += 1;
         client.streams += 1;
-        Ok(Arc::new(StreamPlace { queue: Arc::clone(self), client: key }))
+        Ok(Arc::new(StreamPermit { queue: Arc::clone(self), client: key }))
     }
 
     fn client<'a>(&self, clients: &'a mut BTreeMap<Arc<str>, Client>, name: &str) -> (Arc<str>, &'a mut Client) {
@@ -341,7 +341,7 @@ impl Drop for Turn {
     }
 }
 
-impl Drop for StreamPlace {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         let mut state = self.queue.lock();
         state.streams -= 1;

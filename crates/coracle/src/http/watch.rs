@@ -15,7 +15,7 @@ use http::header::ORIGIN;
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::sync::watch::Receiver;
 
-use super::fair::StreamPlace;
+use super::fair::StreamPermit;
 use crate::http::HttpServer;
 
 struct State {
@@ -24,17 +24,17 @@ struct State {
     views: Receiver<View>,
     closed: bool,
     /// Given back when the stream ends.
-    _place: Option<Arc<StreamPlace>>,
+    _permit: Option<Arc<StreamPermit>>,
 }
 
 /// The response; its headers go out before the first event.
 pub(super) fn respond(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
-    place: Option<Arc<StreamPlace>>,
+    permit: Option<Arc<StreamPermit>>,
 ) -> Response<Body> {
     let fields = watcher.headers();
-    let frames = frames(server, watcher, place).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
+    let frames = frames(server, watcher, permit).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
     let mut response = Response::new(Body::from_stream(frames));
     let headers = response.headers_mut();
     for (name, value) in fields {
@@ -51,7 +51,7 @@ pub(super) fn respond(
 pub(super) fn tell(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
-    place: Option<Arc<StreamPlace>>,
+    permit: Option<Arc<StreamPermit>>,
     mut websocket: WebSocketUpgrade,
     headers: &HeaderMap,
 ) -> Result<Response<Body>, Status> {
@@ -66,7 +66,7 @@ pub(super) fn tell(
         Err(_) => return Err(Status::bad_request("unable to upgrade: a watch has one subprotocol at most")),
     }
     let stall = server.access.requests.limits().stall;
-    let messages = frames(server, watcher, place).flat_map(|frames| {
+    let messages = frames(server, watcher, permit).flat_map(|frames| {
         let texts = frames.into_iter().map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
         stream::iter(texts.map(Message::Text))
     });
@@ -77,14 +77,14 @@ pub(super) fn tell(
 fn frames(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
-    place: Option<Arc<StreamPlace>>,
+    permit: Option<Arc<StreamPermit>>,
 ) -> impl Stream<Item = Vec<Bytes>> + Send + use<> {
     let state = State {
         server: Arc::clone(server),
         watcher,
         views: server.replica.views.clone(),
         closed: false,
-        _place: place,
+        _permit: permit,
     };
     stream::unfold(state, |mut state| async move {
         let frames = next(&mut state).await?;

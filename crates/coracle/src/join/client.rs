@@ -18,8 +18,8 @@ use tokio_rustls::TlsConnector;
 use super::token::{JoinToken, ca_hash};
 use super::{Admission, Application, CA_PATH, JOIN_PATH};
 use crate::identity::{Identity, certificate_in};
+use crate::member_file::MemberFile;
 use crate::peers::credentials::{self, member_key};
-use crate::seat::Seat;
 use crate::tls::{Authority, provider};
 use crate::{Error, ErrorKind, presence};
 
@@ -59,7 +59,7 @@ pub(crate) async fn join(
     directory: &DataDirectory,
     name: String,
     listening: SocketAddr,
-) -> Result<Seat, Error> {
+) -> Result<MemberFile, Error> {
     let not_a_token = || {
         let what =
             "the join token is malformed: it must begin with C1, and contain \"::\" and a dot; copy the whole token";
@@ -84,12 +84,12 @@ pub(crate) async fn join(
     if certificate_in(&identity) != Some(authority.certificate.as_str()) {
         return Err(Error::new(ErrorKind::Join, format!("{address} belongs to another cluster than the token")));
     }
-    let seat = Seat::joined(id, name, members);
-    seat.write(directory)?;
+    let member_file = MemberFile::joined(id, name, members);
+    member_file.write(directory)?;
     coracle_disk::prepare(directory, id, Life::New)?;
     // With it the directory is a member's.
     Identity::restore(directory, &identity)?;
-    Ok(seat)
+    Ok(member_file)
 }
 
 /// The authority of the cluster, if it is the one that the token names. Nothing secret is sent to learn that.

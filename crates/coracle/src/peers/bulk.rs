@@ -34,12 +34,12 @@ use tower::ServiceExt as _;
 use super::credentials::BULK;
 use super::network::{Accepted, Network, late};
 use super::passage::{self, Passage};
+use super::revocable::Revocable;
 use super::roster::Verdict;
 use super::snapshot::{PIECE_BYTES, StateId};
-use super::tied::Tied;
 use super::{MemberReport, SentSnapshot};
 use crate::http::HttpServer;
-use crate::http::fair::StreamPlace;
+use crate::http::fair::StreamPermit;
 use crate::http::request_body::RequestBody;
 use crate::http::{Trusted, body as http_body_of};
 
@@ -97,7 +97,7 @@ struct Dial {
 impl Network {
     /// A connection for one request after another.
     async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
-        let stream = Tied::new(self.connect(to, BULK).await?, to, &self.roster);
+        let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
         let (sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         self.runtime.spawn(connection.with_upgrades());
@@ -221,7 +221,7 @@ impl Network {
         user: &UserInfo,
         parts: &mut Parts,
         body: Body,
-        place: Option<Arc<StreamPlace>>,
+        permit: Option<Arc<StreamPermit>>,
     ) -> Result<Response<Body>, Status> {
         let unreachable = |error: &dyn std::fmt::Display| {
             let message = format!("cannot reach the pod's node on {}: {error}", self.roster.name(to));
@@ -249,7 +249,7 @@ impl Network {
             if let Some(here) = upgrade {
                 let shutdown = self.shutdown.clone();
                 self.runtime.spawn(async move {
-                    let _place = place;
+                    let _permit = permit;
                     let carried = async {
                         if let (Ok(here), Ok(there)) = (here.await, there.await) {
                             let _ = both_ways(TokioIo::new(here), TokioIo::new(there)).await;
@@ -342,7 +342,7 @@ fn user_of(value: &HeaderValue) -> Option<UserInfo> {
 
 /// Answers a member with this key, until its connection ends or it is removed.
 pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, String), stream: Accepted) {
-    let stream = Tied::new(stream, from, &network.roster);
+    let stream = Revocable::new(stream, from, &network.roster);
     let service = hyper::service::service_fn(|request: Request<IncomingBody>| {
         let network = Arc::clone(network);
         let verdict = network.roster.verdict(from, &identity);

@@ -47,7 +47,7 @@ pub(super) fn machine_resolver() -> coracle_runtime::Resolver {
 /// Describes the machine and the pods' disk, which holds the data directory or the temporary files.
 #[cfg(feature = "wasm")]
 pub(super) fn describe_machine(config: &mut NodeConfig, data_dir: Option<&Path>) {
-    let disk = crate::attendance::disk_space(data_dir.unwrap_or(&std::env::temp_dir())).map(|(_, all)| all);
+    let disk = crate::member_health::disk_space(data_dir.unwrap_or(&std::env::temp_dir())).map(|(_, all)| all);
     config.extended.extend(disk.map(|bytes| ("ephemeral-storage".to_owned(), bytes)));
     config.architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64".into(),

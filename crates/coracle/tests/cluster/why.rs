@@ -207,7 +207,7 @@ async fn a_deployment_that_has_scaled_to_zero_and_its_service_are_healthy() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     let cluster = with_guests().members(3).start().await.unwrap();
-    let node = cluster.attendance().items[2].name.clone();
+    let node = cluster.member_health().items[2].name.clone();
     let place = format!("nodeSelector: {{kubernetes.io/hostname: {node}, node-role.kubernetes.io/control-plane: ''}}");
     plant(&cluster, &pod("image: 'idle:1'", &place)).await;
     assert_eq!(why(&cluster, "pod").await.verdict, Verdict::Healthy);

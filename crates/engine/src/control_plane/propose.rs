@@ -10,7 +10,7 @@ use coracle_store::{Entry, Transaction};
 use super::ControlPlane;
 use crate::peer::FORWARDED_MAX;
 use crate::reserve::Reserve;
-use crate::{Output, PeerMessage, ProposalId, Settled};
+use crate::{Output, PeerMessage, ProposalId, ProposalOutcome};
 
 /// The most bytes of transactions in one entry, and the most uncommitted entries of this member. Later transactions
 /// wait and form the next entry.
@@ -95,11 +95,11 @@ impl ControlPlane {
         // A controller's transaction is valid only in its leader's term.
         let stale = transaction.term.is_some() && transaction.term != self.leading;
         if stale {
-            out.push(Output::Settled(id, Settled::NotLeader));
+            out.push(Output::Outcome(id, ProposalOutcome::NotLeader));
         } else if !self.reserve.admits(&self.view, &transaction) {
-            out.push(Output::Settled(id, Settled::DiskFull));
+            out.push(Output::Outcome(id, ProposalOutcome::DiskFull));
         } else if self.is_busy(now) || !self.forwards.has_room() {
-            out.push(Output::Settled(id, Settled::Busy));
+            out.push(Output::Outcome(id, ProposalOutcome::Busy));
         } else {
             self.pending.push(Pending { origin: Origin::Own(id), transaction, since: now.mono });
         }
@@ -112,7 +112,7 @@ impl ControlPlane {
             if reserve.admits(&self.view, &pending.transaction) {
                 self.pending.push(pending);
             } else {
-                give_up(pending.origin, Settled::DiskFull, out);
+                give_up(pending.origin, ProposalOutcome::DiskFull, out);
             }
         }
         if before == Reserve::WHOLE && reserve != Reserve::WHOLE && self.leading.is_some() {
@@ -161,7 +161,7 @@ impl ControlPlane {
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.pending.is_empty() && self.raft.disk_hangs(now) {
             // Nothing could be answered: the clients can try another member, and their requests hold no memory meanwhile.
-            self.give_up_waiting(&Settled::Busy, out);
+            self.give_up_waiting(&ProposalOutcome::Busy, out);
         }
         if self.leading.is_some() {
             self.pack(now, out);
@@ -169,13 +169,13 @@ impl ControlPlane {
             self.forward(now, out);
         }
         self.forwards.expire(now.mono);
-        out.extend(self.forwards.take_settled().into_iter().map(|(id, settled)| Output::Settled(id, settled)));
+        out.extend(self.forwards.take_outcomes().into_iter().map(|(id, outcome)| Output::Outcome(id, outcome)));
     }
 
-    /// Settles every transaction that is in no entry yet.
-    pub(super) fn give_up_waiting(&mut self, settled: &Settled, out: &mut Vec<Output>) {
+    /// Ends every transaction that is in no entry yet.
+    pub(super) fn give_up_waiting(&mut self, outcome: &ProposalOutcome, out: &mut Vec<Output>) {
         for pending in std::mem::take(&mut self.pending).waiting {
-            give_up(pending.origin, settled.clone(), out);
+            give_up(pending.origin, outcome.clone(), out);
         }
     }
 
@@ -212,7 +212,7 @@ impl ControlPlane {
         let term = self.raft.term();
         let Some(to) = self.raft.leader().filter(|leader| *leader != self.options.raft.id) else {
             for late in self.pending.take_while(|pending| now.mono.saturating_since(pending.since) > LEADER_WAIT) {
-                give_up(late.origin, Settled::NotLeader, out);
+                give_up(late.origin, ProposalOutcome::NotLeader, out);
             }
             return;
         };
@@ -231,7 +231,7 @@ impl ControlPlane {
             if pending.origin.own().is_some() && pending.transaction.term.is_none() {
                 self.pending.push(pending);
             } else {
-                give_up(pending.origin, Settled::NotLeader, out);
+                give_up(pending.origin, ProposalOutcome::NotLeader, out);
             }
         }
     }
@@ -254,23 +254,23 @@ impl ControlPlane {
         }
     }
 
-    /// Settles a batch that missed the log, was overwritten, or has an unknown outcome.
-    pub(super) fn dropped(&mut self, id: raft::ProposalId, settled: &Settled, out: &mut Vec<Output>) {
+    /// Ends a batch that missed the log, was overwritten, or has an unknown outcome.
+    pub(super) fn dropped(&mut self, id: raft::ProposalId, outcome: &ProposalOutcome, out: &mut Vec<Output>) {
         let Some(batch) = self.batches.remove(&id) else { return };
         for origin in batch.origins {
             match origin {
-                Origin::Own(id) => out.push(Output::Settled(id, settled.clone())),
+                Origin::Own(id) => out.push(Output::Outcome(id, outcome.clone())),
                 Origin::Peer(..) if batch.appended => {}
-                Origin::Peer(..) => give_up(origin, Settled::NotLeader, out),
+                Origin::Peer(..) => give_up(origin, ProposalOutcome::NotLeader, out),
             }
         }
     }
 }
 
 /// A transaction is in no log; `why` is for this member's own driver.
-fn give_up(origin: Origin, why: Settled, out: &mut Vec<Output>) {
+fn give_up(origin: Origin, why: ProposalOutcome, out: &mut Vec<Output>) {
     match origin {
-        Origin::Own(id) => out.push(Output::Settled(id, why)),
+        Origin::Own(id) => out.push(Output::Outcome(id, why)),
         Origin::Peer(member, boot, number) => decline(member, boot, vec![number], out),
     }
 }

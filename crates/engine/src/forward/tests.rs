@@ -20,18 +20,21 @@ fn forwards() -> Forwards {
     forwards
 }
 
-fn settled(forwards: &mut Forwards) -> Vec<(u64, Settled)> {
-    forwards.take_settled().into_iter().map(|(id, settled)| (id.0, settled)).collect()
+fn outcomes(forwards: &mut Forwards) -> Vec<(u64, ProposalOutcome)> {
+    forwards.take_outcomes().into_iter().map(|(id, outcomes)| (id.0, outcomes)).collect()
 }
 
 #[test]
-fn a_transaction_is_settled_when_its_place_is_applied() {
+fn a_transaction_has_its_outcome_when_its_place_is_applied() {
     let mut forwards = forwards();
     forwards.placed(9, 2, 5, vec![(0, 1), (1, 0)]);
     forwards.applied(4, 2, &[Ok(applied(1))]);
-    assert_eq!(settled(&mut forwards), []);
+    assert_eq!(outcomes(&mut forwards), []);
     forwards.applied(5, 2, &[Ok(applied(2)), refused()]);
-    assert_eq!(settled(&mut forwards), [(10, Settled::Applied(refused())), (11, Settled::Applied(Ok(applied(2))))]);
+    assert_eq!(
+        outcomes(&mut forwards),
+        [(10, ProposalOutcome::Applied(refused())), (11, ProposalOutcome::Applied(Ok(applied(2))))]
+    );
 }
 
 #[test]
@@ -39,7 +42,7 @@ fn the_log_may_be_faster_than_the_leaders_word() {
     let mut forwards = forwards();
     forwards.applied(5, 2, &[Ok(applied(2))]);
     forwards.placed(9, 2, 5, vec![(2, 0)]);
-    assert_eq!(settled(&mut forwards), [(12, Settled::Applied(Ok(applied(2))))]);
+    assert_eq!(outcomes(&mut forwards), [(12, ProposalOutcome::Applied(Ok(applied(2))))]);
 }
 
 #[test]
@@ -48,8 +51,11 @@ fn another_terms_entry_in_its_place_means_that_nothing_was_done() {
     forwards.placed(9, 2, 5, vec![(0, 0)]);
     forwards.placed(9, 2, 50, vec![(1, 0)]);
     forwards.applied(5, 3, &[]);
-    let settled = settled(&mut forwards);
-    assert_eq!(settled, [(10, Settled::NotLeader), (11, Settled::NotLeader), (12, Settled::Unknown)]);
+    let outcomes = outcomes(&mut forwards);
+    assert_eq!(
+        outcomes,
+        [(10, ProposalOutcome::NotLeader), (11, ProposalOutcome::NotLeader), (12, ProposalOutcome::Unknown)]
+    );
 }
 
 #[test]
@@ -58,7 +64,7 @@ fn what_went_by_in_a_snapshot_is_unknown() {
     forwards.placed(9, 2, 5, vec![(0, 0)]);
     forwards.installed(7);
     forwards.placed(9, 2, 6, vec![(1, 0)]);
-    assert_eq!(settled(&mut forwards), [(10, Settled::Unknown), (11, Settled::Unknown)]);
+    assert_eq!(outcomes(&mut forwards), [(10, ProposalOutcome::Unknown), (11, ProposalOutcome::Unknown)]);
 }
 
 #[test]
@@ -68,8 +74,11 @@ fn a_word_that_does_not_come_or_is_not_for_this_start_leaves_it_unknown() {
     forwards.declined(8, vec![0]);
     forwards.declined(9, vec![1]);
     forwards.expire(Instant::ZERO + Duration::from_secs(11));
-    let settled = settled(&mut forwards);
-    assert_eq!(settled, [(11, Settled::NotLeader), (10, Settled::Unknown), (12, Settled::Unknown)]);
+    let outcomes = outcomes(&mut forwards);
+    assert_eq!(
+        outcomes,
+        [(11, ProposalOutcome::NotLeader), (10, ProposalOutcome::Unknown), (12, ProposalOutcome::Unknown)]
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use coracle_base::Instant;
 use coracle_store::{Applied, Refused, Transaction};
 
 use super::wait::{Interrupted, Wait, Waited, refused, unavailable};
-use crate::{Published, Settled};
+use crate::{ProposalOutcome, Published};
 
 /// How long a proposal may take before the client is told that its outcome is not known.
 pub(super) const PROPOSAL_WAIT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ impl Proposal {
     /// With a result that the last step did not ask for: that is a defect of the driver.
     pub fn resume(&mut self, member: &impl Published, waited: Waited) -> Step {
         match (waited, &self.retry) {
-            (Waited::Submitted(Ok(Settled::NotLeader)), Some(_)) if self.leaders_tried < LEADERS_TRIED_MAX => {
+            (Waited::Submitted(Ok(ProposalOutcome::NotLeader)), Some(_)) if self.leaders_tried < LEADERS_TRIED_MAX => {
                 ControlFlow::Continue(Wait::Read)
             }
             (Waited::Submitted(outcome), _) => ControlFlow::Break(result(member, outcome)),
@@ -73,22 +73,22 @@ impl Proposal {
 /// The result of apply, or the answer to give without one.
 pub(super) fn result(
     member: &impl Published,
-    outcome: Result<Settled, Interrupted>,
+    outcome: Result<ProposalOutcome, Interrupted>,
 ) -> Result<Result<Applied, Refused>, Status> {
     Err(match outcome {
-        Ok(Settled::Applied(result)) => return Ok(result),
-        Ok(Settled::NotLeader) => {
+        Ok(ProposalOutcome::Applied(result)) => return Ok(result),
+        Ok(ProposalOutcome::NotLeader) => {
             member.quorum_loss().map_or_else(|| unavailable("there is no leader; try again"), |loss| refused(&loss))
         }
-        Ok(Settled::Busy) => {
+        Ok(ProposalOutcome::Busy) => {
             unavailable("too many changes wait to be written, or this member's disk does not answer; try again later")
         }
-        Ok(Settled::DiskFull) => {
+        Ok(ProposalOutcome::DiskFull) => {
             let message = "the disk of this member is full, so it keeps its log's reserve for deletions; \
                            delete the pods, claims or files that fill the disk";
             Status::failure(507, None, message)
         }
-        Ok(Settled::Unknown) => Interrupted::TimedOut.write_status(),
+        Ok(ProposalOutcome::Unknown) => Interrupted::TimedOut.write_status(),
         Err(why) => why.write_status(),
     })
 }

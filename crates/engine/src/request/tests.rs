@@ -5,7 +5,7 @@ use coracle_store::{Store, StoreOptions, View};
 use serde_json::json;
 
 use super::*;
-use crate::{QuorumLoss, Readiness, Settled};
+use crate::{ProposalOutcome, QuorumLoss, Readiness};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 
@@ -72,7 +72,7 @@ fn a_write_that_no_leader_took_goes_to_five_leaders_at_most() {
     let (mut handler, mut step) = start(&CURRENT, create());
     for tried in 1..=proposal::LEADERS_TRIED_MAX {
         assert!(matches!(step, Step::Wait(Wait::Submit { .. })), "{tried}: {step:?}");
-        step = handler.resume(&CURRENT, Now::default(), Waited::Submitted(Ok(Settled::NotLeader)));
+        step = handler.resume(&CURRENT, Now::default(), Waited::Submitted(Ok(ProposalOutcome::NotLeader)));
         if matches!(step, Step::Wait(Wait::Read)) {
             step = handler.resume(&CURRENT, Now::default(), Waited::Read(Ok(())));
         }
@@ -83,7 +83,7 @@ fn a_write_that_no_leader_took_goes_to_five_leaders_at_most() {
 #[test]
 fn a_write_that_may_take_effect_is_not_offered_a_retry() {
     let interruptions = [Interrupted::Stopped, Interrupted::TimedOut, Interrupted::QuorumLost(loss())];
-    for outcome in interruptions.map(Err).into_iter().chain([Ok(Settled::Unknown)]) {
+    for outcome in interruptions.map(Err).into_iter().chain([Ok(ProposalOutcome::Unknown)]) {
         let step = start(&CURRENT, create()).0.resume(&CURRENT, Now::default(), Waited::Submitted(outcome));
         let status = response(step).failure().expect("the outcome is unknown");
         assert_eq!(status.code, 504);

@@ -5,7 +5,7 @@ use coracle_apiserver::WebhookOutcome;
 use coracle_base::Instant;
 use coracle_store::Transaction;
 
-use crate::{QuorumLoss, Settled};
+use crate::{ProposalOutcome, QuorumLoss};
 
 /// A wait for the member. A loss of the quorum interrupts every wait but that for a revision.
 #[derive(Debug)]
@@ -41,9 +41,9 @@ pub enum Waited {
     /// The end of [`Wait::Read`]. [`crate::Output::Unreadable`] counts as [`Interrupted::TimedOut`].
     Read(Result<(), Interrupted>),
     /// The end of [`Wait::Submit`].
-    Submitted(Result<Settled, Interrupted>),
+    Submitted(Result<ProposalOutcome, Interrupted>),
     /// The end of [`Wait::SubmitAll`], in the order of its transactions.
-    SubmittedAll(Vec<Result<Settled, Interrupted>>),
+    SubmittedAll(Vec<Result<ProposalOutcome, Interrupted>>),
     /// The end of [`Wait::Revision`].
     Revision {
         /// Whether the view has the revision.

@@ -35,14 +35,14 @@ pub(crate) struct Topic {
 
 /// A client's position in a topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Cursor {
     /// The revision of the last list, event or bookmark.
     pub(crate) position: Revision,
     /// The next change.
     next: usize,
 }
 
-impl Place {
+impl Cursor {
     /// Whether the client has received the first `changes` changes.
     pub(crate) fn has_heard(&self, changes: usize) -> bool {
         self.next >= changes
@@ -93,10 +93,10 @@ impl Topic {
     }
 
     /// A list was answered: it is the state at its revision.
-    pub(crate) fn listed(&self, place: &mut Place, list: &Value, now: &View) -> Checked {
+    pub(crate) fn listed(&self, cursor: &mut Cursor, list: &Value, now: &View) -> Checked {
         let Some(revision) = revision(&list["metadata"]) else { return broken("a list has no revision".into()) };
-        if revision < place.position {
-            return broken(format!("a list is at {revision} after {} was seen", place.position));
+        if revision < cursor.position {
+            return broken(format!("a list is at {revision} after {} was seen", cursor.position));
         }
         if let Ok(then) = now.at(revision) {
             let there = then.list(&self.resource, self.namespace.as_deref());
@@ -110,27 +110,27 @@ impl Topic {
             }
         }
         let next = self.facts.partition_point(|fact| fact.revision <= revision);
-        *place = Place { position: revision, next };
+        *cursor = Cursor { position: revision, next };
         Ok(())
     }
 
     /// A frame arrived.
-    pub(crate) fn heard(&self, place: &mut Place, frame: &Value) -> Checked {
+    pub(crate) fn heard(&self, cursor: &mut Cursor, frame: &Value) -> Checked {
         let metadata = &frame["object"]["metadata"];
         let (kind, Some(revision)) = (text(&frame["type"]), revision(metadata)) else {
             return broken(format!("a frame has no revision: {frame}"));
         };
-        if place.position < self.unseen {
-            place.position = place.position.max(revision);
-            place.next = self.facts.partition_point(|fact| fact.revision <= place.position);
+        if cursor.position < self.unseen {
+            cursor.position = cursor.position.max(revision);
+            cursor.next = self.facts.partition_point(|fact| fact.revision <= cursor.position);
             return Ok(());
         }
-        let next = self.facts.get(place.next);
+        let next = self.facts.get(cursor.next);
         if kind == "BOOKMARK" {
             if let Some(next) = next.filter(|next| next.revision <= revision) {
                 return broken(format!("a bookmark is at {revision}, and nobody told of {next:?}"));
             }
-            place.position = place.position.max(revision);
+            cursor.position = cursor.position.max(revision);
             return Ok(());
         }
         let Some(next) = next else { return broken(format!("{kind} at {revision} never happened")) };
@@ -140,17 +140,17 @@ impl Topic {
             let name = &metadata["name"];
             return broken(format!("{kind} of {name} at {revision} came where {next:?} is next"));
         }
-        *place = Place { position: revision, next: place.next + 1 };
+        *cursor = Cursor { position: revision, next: cursor.next + 1 };
         Ok(())
     }
 
     /// A client was told that its revision is too old. `now`: the time of the newest entry.
-    pub(crate) fn expired(&self, place: Place, window: Duration, now: Timestamp) -> Checked {
-        match self.facts.get(place.next) {
-            _ if place.position < self.since.max(self.unseen) => Ok(()),
+    pub(crate) fn expired(&self, cursor: Cursor, window: Duration, now: Timestamp) -> Checked {
+        match self.facts.get(cursor.next) {
+            _ if cursor.position < self.since.max(self.unseen) => Ok(()),
             Some(missed) if missed.at + window < now => Ok(()),
             missed => {
-                let why = format!("{} is too old, and what comes next is {missed:?}, at {now}", place.position);
+                let why = format!("{} is too old, and what comes next is {missed:?}, at {now}", cursor.position);
                 broken(why)
             }
         }
@@ -189,10 +189,10 @@ mod tests {
         json!({"type": kind, "object": {"metadata": metadata}})
     }
 
-    fn hear(frames: &[(&str, u64)]) -> Result<Place, Broken> {
-        let (topic, mut place) = (topic(), Place::default());
-        frames.iter().try_for_each(|(kind, revision)| topic.heard(&mut place, &frame(kind, *revision)))?;
-        Ok(place)
+    fn hear(frames: &[(&str, u64)]) -> Result<Cursor, Broken> {
+        let (topic, mut cursor) = (topic(), Cursor::default());
+        frames.iter().try_for_each(|(kind, revision)| topic.heard(&mut cursor, &frame(kind, *revision)))?;
+        Ok(cursor)
     }
 
     #[test]
@@ -215,9 +215,9 @@ mod tests {
 
     #[test]
     fn a_revision_is_too_old_only_when_what_came_next_is_older_than_the_window() {
-        let (topic, place) = (topic(), hear(&[("ADDED", 3)]).unwrap());
+        let (topic, cursor) = (topic(), hear(&[("ADDED", 3)]).unwrap());
         let expired = |seconds| {
-            topic.expired(place, Duration::from_secs(10), Timestamp::EPOCH + Duration::from_secs(seconds)).is_ok()
+            topic.expired(cursor, Duration::from_secs(10), Timestamp::EPOCH + Duration::from_secs(seconds)).is_ok()
         };
         assert!(expired(11) && !expired(10));
     }

@@ -358,9 +358,9 @@ impl World {
                 _ => self.transmit(m, to, &message),
             },
             Output::SendSnapshot { to, message, mark } => self.send_state(m, to, message, mark.index),
-            Output::Settled(id, settled) => {
+            Output::Outcome(id, outcome) => {
                 if let Some(from) = self.members[m].proposals.remove(&id) {
-                    self.settled(from, settled);
+                    self.proposal_ended(from, outcome);
                 }
             }
             Output::Readable(id) => {

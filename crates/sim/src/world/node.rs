@@ -41,7 +41,7 @@ pub(crate) struct Requester {
 
 /// One node.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct SimulatedNode {
     config: NodeConfig,
     /// `None`: its process does not run.
     agent: Option<NodeSet>,
@@ -61,7 +61,7 @@ pub(crate) struct Seat {
     checkpoint: Option<Vec<u8>>,
 }
 
-impl Seat {
+impl SimulatedNode {
     /// Whether the API server's news reach an agent.
     pub(super) fn hears(&self) -> bool {
         self.connected && self.agent.is_some()
@@ -92,8 +92,8 @@ impl World {
         for (image, script) in &self.scripts {
             runtime.script(image, script.clone());
         }
-        let member = self.seats.len() % self.members.len();
-        let seat = Seat {
+        let member = self.nodes.len() % self.members.len();
+        let simulated = SimulatedNode {
             config,
             agent: None,
             starts: 0,
@@ -105,76 +105,76 @@ impl World {
             told: Revision(0),
             checkpoint: None,
         };
-        let name = seat.config.name.clone();
-        self.seats.insert(name.clone(), seat);
+        let name = simulated.config.name.clone();
+        self.nodes.insert(name.clone(), simulated);
         self.start_agent(&name);
     }
 
     /// Says how containers of an image behave from now on, on every node.
     pub(crate) fn script(&mut self, image: &str, script: coracle_node::fake::Script) {
-        for seat in self.seats.values_mut() {
-            seat.runtime.script(image, script.clone());
+        for simulated in self.nodes.values_mut() {
+            simulated.runtime.script(image, script.clone());
         }
         self.scripts.insert(image.to_owned(), script);
     }
 
-    pub(crate) fn seat(&mut self, node: &str) -> &mut Seat {
-        self.seats.get_mut(node).unwrap_or_else(|| panic!("there is no node {node:?}"))
+    pub(crate) fn node_mut(&mut self, node: &str) -> &mut SimulatedNode {
+        self.nodes.get_mut(node).unwrap_or_else(|| panic!("there is no node {node:?}"))
     }
 
     /// The agent starts, from its checkpoint where there is one.
     pub(crate) fn start_agent(&mut self, node: &str) {
         let mut rng = self.rng.fork();
-        let seat = self.seat(node);
-        assert!(seat.agent.is_none(), "{node} runs");
-        let checkpoint: Option<Checkpoint> = seat
+        let simulated = self.node_mut(node);
+        assert!(simulated.agent.is_none(), "{node} runs");
+        let checkpoint: Option<Checkpoint> = simulated
             .checkpoint
             .as_ref()
             .map(|bytes| serde_json::from_slice(bytes).expect("a checkpoint is read as it was written"));
-        seat.starts += 1;
-        seat.listed_by = None;
-        seat.agent = Some(NodeSet::new(BTreeMap::new(), rng.fork()));
-        let agent = NodeAgent::new(seat.config.clone(), checkpoint, rng);
+        simulated.starts += 1;
+        simulated.listed_by = None;
+        simulated.agent = Some(NodeSet::new(BTreeMap::new(), rng.fork()));
+        let agent = NodeAgent::new(simulated.config.clone(), checkpoint, rng);
         self.step_set(&Host::Node(node.to_owned()), NodeSetInput::Join(Box::new(agent)));
         self.reconnect(node);
     }
 
     /// The agent's process ends; containers go on as Docker's would.
     pub(crate) fn stop_agent(&mut self, node: &str) {
-        assert!(self.seat(node).agent.take().is_some(), "{node} does not run");
+        assert!(self.node_mut(node).agent.take().is_some(), "{node} does not run");
         self.timers.remove(&Host::Node(node.to_owned()));
     }
 
     /// The whole node goes: agent, runtime, containers, and unsynced writes.
     pub(crate) fn kill_node(&mut self, node: &str) {
         self.stop_agent(node);
-        let seat = self.seat(node);
-        seat.power += 1;
-        seat.runtime.lose_containers();
+        let simulated = self.node_mut(node);
+        simulated.power += 1;
+        simulated.runtime.lose_containers();
         self.invariants.node_lost(self.now, node, &self.seen);
         self.timelines.node_lost(self.now.mono, node);
     }
 
     /// The node goes on, and nothing it says reaches the API server any more, nor the other way round.
     pub(crate) fn cut_node(&mut self, node: &str) {
-        self.seat(node).connected = false;
-        self.seat(node).listed_by = None;
+        self.node_mut(node).connected = false;
+        self.node_mut(node).listed_by = None;
     }
 
     /// The node reaches the API server again.
     pub(crate) fn heal_node(&mut self, node: &str) {
-        self.seat(node).connected = true;
+        self.node_mut(node).connected = true;
         self.reconnect(node);
     }
 
     /// The node connects to its member, or to another that answers; where none does it tries again.
     pub(super) fn reconnect(&mut self, node: &str) {
-        if !self.seat(node).hears() {
+        if !self.node_mut(node).hears() {
             return;
         }
-        let (first, members) = (self.seat(node).member, self.members.len());
+        let (first, members) = (self.node_mut(node).member, self.members.len());
         let now = self.now.mono;
-        let told = self.seat(node).told;
+        let told = self.node_mut(node).told;
         let answers = |m: &usize| {
             let member = &self.members[*m];
             let newer = member.serving_view().is_some_and(|view| view.revision() >= told);
@@ -187,15 +187,19 @@ impl World {
             }
             return;
         };
-        self.seat(node).member = member;
+        self.node_mut(node).member = member;
         let Some(view) = self.members[member].serving_view().cloned() else { return };
         self.feed_node(node, &view);
     }
 
     /// A member is gone: its nodes connect to others.
     pub(super) fn nodes_go_elsewhere(&mut self, member: usize) {
-        let nodes: Vec<String> =
-            self.seats.iter().filter(|(_, seat)| seat.member == member).map(|(name, _)| name.clone()).collect();
+        let nodes: Vec<String> = self
+            .nodes
+            .iter()
+            .filter(|(_, simulated)| simulated.member == member)
+            .map(|(name, _)| name.clone())
+            .collect();
         for node in nodes {
             let delay = self.travel();
             self.schedule(delay, Event::Reconnect { node });
@@ -204,8 +208,9 @@ impl World {
 
     /// Tells the agents that are connected to a member everything.
     pub(super) fn feed_nodes(&mut self, member: usize, view: &View) {
-        let connected =
-            self.seats.iter().filter(|(_, seat)| seat.hears() && seat.member == member && seat.told <= view.revision());
+        let connected = self.nodes.iter().filter(|(_, simulated)| {
+            simulated.hears() && simulated.member == member && simulated.told <= view.revision()
+        });
         let connected: Vec<String> = connected.map(|(name, _)| name.clone()).collect();
         for node in connected {
             self.feed_node(&node, view);
@@ -214,9 +219,9 @@ impl World {
 
     /// Tells an agent everything, and that this was everything.
     pub(super) fn feed_node(&mut self, node: &str, view: &View) {
-        let member = self.seat(node).member;
-        self.seat(node).told = view.revision();
-        self.seat(node).listed_by = Some((member, self.members[member].boot));
+        let member = self.node_mut(node).member;
+        self.node_mut(node).told = view.revision();
+        self.node_mut(node).listed_by = Some((member, self.members[member].boot));
         self.step_set(&Host::Node(node.to_owned()), NodeSetInput::List(node.into(), view.clone()));
     }
 
@@ -226,8 +231,10 @@ impl World {
         let Some(view) = self.members[member].serving_view().cloned() else { return };
         let listed_by = Some((member, self.members[member].boot));
         let mut following = Vec::new();
-        for (name, seat) in self.seats.iter_mut().filter(|(_, seat)| seat.hears() && seat.listed_by == listed_by) {
-            seat.told = view.revision();
+        for (name, simulated) in
+            self.nodes.iter_mut().filter(|(_, simulated)| simulated.hears() && simulated.listed_by == listed_by)
+        {
+            simulated.told = view.revision();
             following.push(Host::Node(name.clone()));
         }
         for host in following {
@@ -250,8 +257,8 @@ impl World {
     fn connection(&mut self, host: &Host) -> (u64, usize, bool) {
         match host {
             Host::Node(node) => {
-                let seat = self.seat(node);
-                (seat.starts, seat.member, seat.connected)
+                let simulated = self.node_mut(node);
+                (simulated.starts, simulated.member, simulated.connected)
             }
             Host::Member(m) => (self.members[*m].boot, *m, true),
         }
@@ -267,8 +274,8 @@ impl World {
     }
 
     pub(super) fn runtime_event(&mut self, node: &str, power: u64, event: RuntimeEvent) {
-        let seat = self.seat(node);
-        if seat.power != power || !seat.runtime.is_current(&event) {
+        let simulated = self.node_mut(node);
+        if simulated.power != power || !simulated.runtime.is_current(&event) {
             return;
         }
         let started = matches!(event, RuntimeEvent::ContainerStarted { result: Ok(()), .. });
@@ -286,9 +293,9 @@ impl World {
 
     /// A write ends, unless the power went or another agent has started since.
     pub(super) fn keep_checkpoint(&mut self, node: &str, agent: u64, power: u64, bytes: Vec<u8>) {
-        let seat = self.seat(node);
-        if (seat.starts, seat.power) == (agent, power) {
-            seat.checkpoint = Some(bytes);
+        let simulated = self.node_mut(node);
+        if (simulated.starts, simulated.power) == (agent, power) {
+            simulated.checkpoint = Some(bytes);
             self.step_node(node, Input::CheckpointSaved(Ok(())));
         }
     }
@@ -300,7 +307,7 @@ impl World {
     fn step_set(&mut self, host: &Host, input: NodeSetInput) {
         let now = self.now;
         let set = match host {
-            Host::Node(node) => &mut self.seat(node).agent,
+            Host::Node(node) => &mut self.node_mut(node).agent,
             Host::Member(m) => &mut self.members[*m].fake_nodes,
         };
         let Some(set) = set else { return };
@@ -328,7 +335,7 @@ impl World {
             NodeSetOutput::Runtime(command) => self.command(&node, &command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
-                let (took, power) = (latency(LATENCY, &mut self.rng), self.seat(&node).power);
+                let (took, power) = (latency(LATENCY, &mut self.rng), self.node_mut(&node).power);
                 self.schedule(took, Event::Checkpoint { node: node.to_string(), agent: start, power, bytes });
             }
             NodeSetOutput::Heartbeat(_) if connected => {
@@ -342,9 +349,9 @@ impl World {
 
     fn command(&mut self, node: &str, command: &RuntimeCommand) {
         let now = self.now;
-        let seat = self.seat(node);
-        let power = seat.power;
-        for (after, event) in seat.runtime.command(command, now) {
+        let simulated = self.node_mut(node);
+        let power = simulated.power;
+        for (after, event) in simulated.runtime.command(command, now) {
             let later = after > Duration::ZERO;
             self.schedule(after, Event::Runtime { node: node.to_owned(), power, event, later });
         }

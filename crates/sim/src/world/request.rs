@@ -5,7 +5,9 @@ use std::time::Duration;
 use coracle_api::{Method, Request, Response, Revision, Status};
 use coracle_apiserver::{Callout, Heartbeats, WebhookScript};
 use coracle_base::Instant;
-use coracle_engine::{ActionId, Answer, Input, Interrupted, RequestHandler, Settled, Step, Wait, Waited, unavailable};
+use coracle_engine::{
+    ActionId, Answer, Input, Interrupted, ProposalOutcome, RequestHandler, Step, Wait, Waited, unavailable,
+};
 use coracle_store::Transaction;
 
 use super::mutant::foretell;
@@ -73,7 +75,7 @@ enum Waiting {
     Read,
     Submit,
     /// The outcomes so far.
-    SubmitAll(Vec<Option<Settled>>),
+    SubmitAll(Vec<Option<ProposalOutcome>>),
     Revision(Revision),
 }
 
@@ -157,7 +159,7 @@ impl World {
             && let Some(foretold) = self.members[member].serving_view().map(|view| foretell(view, &transaction))
         {
             self.members[member].forget_waits(from.0);
-            self.settled(from, Settled::Applied(foretold));
+            self.proposal_ended(from, ProposalOutcome::Applied(foretold));
         }
         self.note_work(member, proposal.0, &transaction);
         self.tell_member(member, Input::Submit(proposal, transaction));
@@ -208,7 +210,7 @@ impl World {
     }
 
     /// Takes a proposal's outcome: the request goes on when it was its only one, or the last of its round.
-    pub(super) fn settled(&mut self, (id, index): Proposer, outcome: Settled) {
+    pub(super) fn proposal_ended(&mut self, (id, index): Proposer, outcome: ProposalOutcome) {
         let Some(Waiting::SubmitAll(outcomes)) = self.flows.get_mut(&id).and_then(|flow| flow.waiting.as_mut()) else {
             return self.end_wait(id, |_| Waited::Submitted(Ok(outcome)));
         };

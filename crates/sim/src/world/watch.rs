@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::request::{Flow, Origin};
 use super::{Event, World};
 use crate::Class;
-use crate::invariants::watches::{Place, Topic};
+use crate::invariants::watches::{Cursor, Topic};
 
 /// How long a watch lasts, in seconds: the minimum, and the most that is added.
 const LASTS_SECONDS: (u64, u64) = (3, 12);
@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(8);
 pub(crate) struct Follower {
     path: String,
     pub(crate) topic: Topic,
-    pub(crate) place: Place,
+    pub(crate) cursor: Cursor,
     listed: bool,
     /// Counts the attempts. Events of an earlier attempt are dropped.
     attempt: u64,
@@ -55,8 +55,8 @@ impl World {
     pub(crate) fn follow(&mut self, resource: &Resource, path: String, namespace: Option<String>) {
         let topic = Topic::new(resource.group_resource.clone(), namespace, self.seen.revision());
         let rng = self.rng.fork();
-        let place = Place::default();
-        self.followers.push(Follower { path, topic, place, listed: false, attempt: 0, stream: None, rng });
+        let cursor = Cursor::default();
+        self.followers.push(Follower { path, topic, cursor, listed: false, attempt: 0, stream: None, rng });
         self.ask_again(self.followers.len() - 1);
     }
 
@@ -82,7 +82,7 @@ impl World {
             request = request
                 .query("watch", "true")
                 .query("allowWatchBookmarks", "true")
-                .query("resourceVersion", follower.place.position.to_string())
+                .query("resourceVersion", follower.cursor.position.to_string())
                 .query("timeoutSeconds", seconds.to_string());
         }
         let flow = Flow::new(Origin::Follower { follower: f, attempt }, None, request).via(member);
@@ -107,7 +107,7 @@ impl World {
         match response.failure() {
             None => {
                 let list: Value = serde_json::from_slice(&response.body.concat()).expect("a list is JSON");
-                if let Err(broken) = follower.topic.listed(&mut follower.place, &list, &self.seen) {
+                if let Err(broken) = follower.topic.listed(&mut follower.cursor, &list, &self.seen) {
                     panic!("{broken}");
                 }
                 follower.listed = true;
@@ -124,7 +124,7 @@ impl World {
         let now = times.max().unwrap_or_default();
         let window = self.settings.store.window;
         let follower = &mut self.followers[f];
-        if let Err(broken) = follower.topic.expired(follower.place, window, now) {
+        if let Err(broken) = follower.topic.expired(follower.cursor, window, now) {
             panic!("{broken}");
         }
         follower.listed = false;
@@ -204,7 +204,7 @@ impl World {
                 continue;
             }
             let follower = &mut self.followers[f];
-            if let Err(broken) = follower.topic.heard(&mut follower.place, &frame) {
+            if let Err(broken) = follower.topic.heard(&mut follower.cursor, &frame) {
                 panic!("{broken}");
             }
         }

@@ -15,7 +15,7 @@ struct Alone {
     /// Whether the disk hangs, and the batches that it has not confirmed.
     hangs: bool,
     owed: Option<PersistId>,
-    settled: BTreeMap<u64, Settled>,
+    outcomes: BTreeMap<u64, ProposalOutcome>,
 }
 
 impl Alone {
@@ -32,7 +32,7 @@ impl Alone {
         };
         let now = Now::default();
         let plane = ControlPlane::new(now, options, None);
-        let mut alone = Self { plane, now, hangs: false, owed: None, settled: BTreeMap::new() };
+        let mut alone = Self { plane, now, hangs: false, owed: None, outcomes: BTreeMap::new() };
         while !alone.plane.is_leading() {
             alone.wake();
         }
@@ -62,7 +62,7 @@ impl Alone {
                 match output {
                     Output::Persist(id, _) if self.hangs => self.owed = Some(id),
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
-                    Output::Settled(id, settled) => drop(self.settled.insert(id.0, settled)),
+                    Output::Outcome(id, outcomes) => drop(self.outcomes.insert(id.0, outcomes)),
                     Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
                     _ => {}
                 }
@@ -72,7 +72,7 @@ impl Alone {
 
     /// The number of proposals refused as busy.
     fn refused(&self) -> usize {
-        self.settled.values().filter(|settled| **settled == Settled::Busy).count()
+        self.outcomes.values().filter(|outcomes| **outcomes == ProposalOutcome::Busy).count()
     }
 }
 
@@ -90,13 +90,13 @@ fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs()
         assert!(alone.now.mono.saturating_since(before) < Duration::from_secs(10), "sooner than clients give up");
     }
     alone.write(100);
-    assert_eq!(alone.settled[&100], Settled::Busy);
+    assert_eq!(alone.outcomes[&100], ProposalOutcome::Busy);
     alone.hangs = false;
     let owed = alone.owed.take().expect("the disk was given something");
     alone.step(Input::Persisted(owed));
     alone.write(101);
     for number in [0, 1, 101] {
-        assert!(matches!(alone.settled[&number], Settled::Applied(Ok(_))), "{number}");
+        assert!(matches!(alone.outcomes[&number], ProposalOutcome::Applied(Ok(_))), "{number}");
     }
 }
 
@@ -116,14 +116,14 @@ fn waiting_transactions_do_not_use_the_reserve_of_a_disk_that_has_just_filled() 
     (0..5).for_each(|number| alone.write(number));
     alone.step(Input::Reserve(90));
     alone.write(5);
-    let refused = alone.settled.iter().filter(|(_, settled)| **settled == Settled::DiskFull);
+    let refused = alone.outcomes.iter().filter(|(_, outcomes)| **outcomes == ProposalOutcome::DiskFull);
     assert_eq!(refused.map(|(number, _)| *number).collect::<Vec<_>>(), [2, 3, 4, 5]);
     alone.hangs = false;
     let owed = alone.owed.take().expect("the disk was given something");
     alone.step(Input::Persisted(owed));
     alone.step(Input::Reserve(100));
     alone.write(6);
-    assert!(matches!(alone.settled[&6], Settled::Applied(Ok(_))));
+    assert!(matches!(alone.outcomes[&6], ProposalOutcome::Applied(Ok(_))));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use super::roster::Roster;
 type Removal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The connection.
-pub(super) struct Tied<S> {
+pub(super) struct Revocable<S> {
     stream: S,
     /// The member's removal; once for each direction, because two tasks may wait for it.
     while_reading: Removal,
@@ -22,7 +22,7 @@ pub(super) struct Tied<S> {
     removed: bool,
 }
 
-impl<S> Tied<S> {
+impl<S> Revocable<S> {
     /// A connection to or from a member.
     pub(super) fn new(stream: S, member: MemberId, roster: &Arc<Roster>) -> Self {
         let removal = || -> Removal {
@@ -44,7 +44,7 @@ impl<S> Tied<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Tied<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check(|this| &mut this.while_reading, cx)?;
@@ -52,7 +52,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tied<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Tied<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check(|this| &mut this.while_writing, cx)?;

@@ -16,9 +16,9 @@ use crate::{Error, ErrorKind};
 const FILE: &str = "member.json";
 const FORMAT: u32 = 1;
 
-/// The place of a member in its cluster.
+/// The identity of a member in its cluster, and its last known peers.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Seat {
+pub(crate) struct MemberFile {
     format: u32,
     pub(crate) id: MemberId,
     /// The member's name, and its node's.
@@ -31,18 +31,18 @@ pub(crate) struct Seat {
     pub(crate) listen: Option<SocketAddr>,
 }
 
-impl Seat {
-    /// The seat of the member that founds a cluster.
+impl MemberFile {
+    /// The member file of the member that founds a cluster.
     pub(crate) fn founder(name: String) -> Self {
         Self { format: FORMAT, id: MemberId(1), name, joined: false, members: Vec::new(), listen: None }
     }
 
-    /// The seat of a member that joins.
+    /// The member file of a member that joins.
     pub(crate) fn joined(id: MemberId, name: String, members: Vec<MemberRecord>) -> Self {
         Self { format: FORMAT, id, name, joined: true, members, listen: None }
     }
 
-    /// The seat that a directory names, if it names one.
+    /// The member file that a directory names, if it names one.
     pub(crate) fn read(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(FILE);
         let text = match fs::read(&path) {
@@ -78,7 +78,7 @@ impl Seat {
 ///
 /// When the directory cannot be read, or has the format of a newer version.
 pub fn last_address(directory: &Path) -> Result<Option<SocketAddr>, Error> {
-    Ok(Seat::read(directory)?.and_then(|seat| seat.listen))
+    Ok(MemberFile::read(directory)?.and_then(|member_file| member_file.listen))
 }
 
 /// The other members as a data directory last recorded them, each as `NAME (ADDRESS:PORT)`.
@@ -87,8 +87,9 @@ pub fn last_address(directory: &Path) -> Result<Option<SocketAddr>, Error> {
 ///
 /// When the directory cannot be read, or has the format of a newer version.
 pub fn last_members(directory: &Path) -> Result<Vec<String>, Error> {
-    let Some(seat) = Seat::read(directory)? else { return Ok(Vec::new()) };
-    let others = seat.members.iter().filter(|record| record.id != seat.id && record.wants != Wants::Removed);
+    let Some(member_file) = MemberFile::read(directory)? else { return Ok(Vec::new()) };
+    let others =
+        member_file.members.iter().filter(|record| record.id != member_file.id && record.wants != Wants::Removed);
     Ok(others.map(|record| format!("{} ({})", record.name, record.addresses.join(", "))).collect())
 }
 
@@ -102,16 +103,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seat_is_found_again_and_a_newer_or_damaged_one_is_refused() {
+    fn a_member_file_is_found_again_and_a_newer_or_damaged_one_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(folder.path(), None).unwrap();
-        assert_eq!(Seat::read(directory.path()).unwrap(), None);
-        let seat = Seat::joined(MemberId(3), "laptop".into(), Vec::new());
-        seat.write(&directory).unwrap();
-        assert_eq!(Seat::read(directory.path()).unwrap(), Some(seat));
+        assert_eq!(MemberFile::read(directory.path()).unwrap(), None);
+        let member_file = MemberFile::joined(MemberId(3), "laptop".into(), Vec::new());
+        member_file.write(&directory).unwrap();
+        assert_eq!(MemberFile::read(directory.path()).unwrap(), Some(member_file));
         for (text, why) in [(r#"{"format": 2}"#, "newer version"), ("{", "damaged")] {
             fs::write(folder.path().join(FILE), text).unwrap();
-            assert!(Seat::read(directory.path()).unwrap_err().to_string().contains(why));
+            assert!(MemberFile::read(directory.path()).unwrap_err().to_string().contains(why));
         }
     }
 }

@@ -32,8 +32,8 @@ impl Cluster {
     /// The members as this process sees them. The call sends nothing.
     ///
     /// A follower keeps no connection to a worker, and counts it as present.
-    pub fn attendance(&self) -> Members {
-        self.server().attendance()
+    pub fn member_health(&self) -> Members {
+        self.server().member_health()
     }
 }
 
@@ -60,7 +60,7 @@ impl ApiServer {
 
 impl HttpServer {
     /// The members, by the state of this member's connections.
-    pub(crate) fn attendance(&self) -> Members {
+    pub(crate) fn member_health(&self) -> Members {
         let (own, (leader, voters)) = (self.origin.id, self.replica.leader_and_voters());
         let mut records = self.api.member_records();
         if records.is_empty() {
@@ -89,8 +89,8 @@ impl HttpServer {
     }
 
     /// The members, after a question to each. A member that has just fallen silent delays the answer by two seconds.
-    pub(crate) async fn roll_call(&self) -> Members {
-        let Members { own, items, .. } = self.attendance();
+    pub(crate) async fn probe_members(&self) -> Members {
+        let Members { own, items, .. } = self.member_health();
         let asked = items.into_iter().map(|member| async move {
             match self.api.peers.report(MemberId(member.id)).await {
                 Some(report) => Member { version: Some(report.version), ..member },

@@ -12,7 +12,7 @@ const LINE_EVERY: Duration = Duration::from_secs(1);
 
 /// The state behind those lines.
 #[derive(Debug, Default)]
-pub(super) struct Diary {
+pub(super) struct SlowLog {
     slow: Throttle,
     lost: Throttle,
     elected: Throttle,
@@ -23,7 +23,7 @@ pub(super) struct Diary {
     cause: Option<&'static str>,
 }
 
-impl Diary {
+impl SlowLog {
     /// Notes an input, and returns its name for the log.
     pub(super) fn note(&mut self, input: &Input) -> &'static str {
         match input {
