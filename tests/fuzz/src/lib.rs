@@ -29,7 +29,7 @@ pub fn plant(target: &str, seeds: &[Vec<u8>]) {
 fn transaction(name: &str) -> coracle_store::Transaction {
     use coracle_api::resources::CONFIG_MAPS;
     use coracle_api::{Attributes, ObjectKey};
-    use coracle_store::{Pool, Precondition, Render, DeferredOp, Transaction, Want, Write};
+    use coracle_store::{DeferredOp, Pool, Precondition, Render, Transaction, Want, Write};
     let key = ObjectKey::new(CONFIG_MAPS, "default", name);
     let body = format!(r#"{{"metadata":{{"name":"{name}","namespace":"default","uid":"{name}"}},"data":{{"n":""}}}}"#);
     let allocate = DeferredOp::Allocate {

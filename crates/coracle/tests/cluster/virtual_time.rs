@@ -236,7 +236,7 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 mod autoscalers;
 #[cfg(feature = "wasm")]
 mod guests;
-#[cfg(feature = "wasm")]
+#[cfg(all(feature = "client", feature = "wasm"))]
 mod modules;
 #[cfg(feature = "wasm")]
 mod network;

@@ -58,7 +58,7 @@ fn given() -> RuntimeCommand {
 
 /// The output before the first random value.
 const PRINTED: &str = r#"args ["main", "--all"]
-HOSTNAME Ok("pod")
+HOSTNAME Ok("web-0")
 given Ok("swordfish")
 given is only read: Some(63)
 ends in "there", cut to 5

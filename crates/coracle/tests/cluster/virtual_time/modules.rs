@@ -1,6 +1,8 @@
 //! Core modules in a whole cluster: their volumes, their variables, their share of a virtual core, and their seeded randomness.
 
 use coracle_test_targets::needs_wasm_targets;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, LogParams};
 
 use super::*;
 use crate::support::component::program;
@@ -49,7 +51,8 @@ const READS: &str = r#"(module
         (i32.store (i32.const 4) (local.get $len))
         (i32.store (i32.const 8) (i32.const 80))
         (i32.store (i32.const 12) (i32.const 1))
-        (if (call $write (i32.const 1) (i32.const 0) (i32.const 2) (i32.const 16)) (then unreachable)))
+        (if (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 16)) (then unreachable))
+        (if (call $write (i32.const 1) (i32.const 8) (i32.const 1) (i32.const 16)) (then unreachable)))
     (func $length (param $at i32) (result i32) (local $len i32)
         (loop $more
             (if (i32.load8_u (i32.add (local.get $at) (local.get $len)))
@@ -104,16 +107,16 @@ async fn run(cluster: &Cluster, name: &str, spec: &str) {
     cluster.apply(&pod).await.unwrap();
 }
 
-/// Waits until a pod has a phase, and returns the whole seconds that this took.
-async fn seconds_until(cluster: &Cluster, name: &str, phase: &str) -> u64 {
+/// Checks that a pod reaches a phase after `seconds`, or one more for its start and its status.
+async fn check_end(cluster: &Cluster, name: &str, phase: &str, seconds: u64) {
     let started = cluster.now();
     cluster.wait_for(&format!("pod/{name}"), &format!("phase={phase}"), Duration::from_hours(2)).await.unwrap();
-    cluster.now().duration_since(started).unwrap().as_secs()
+    let passed = cluster.now().duration_since(started).unwrap();
+    assert!((seconds..=seconds + 1).contains(&passed.as_secs()), "{name} took {passed:?}");
 }
 
 async fn log(cluster: &Cluster, name: &str) -> String {
-    let request = Request::new(Method::Get, format!("/api/v1/namespaces/default/pods/{name}/log"), UserInfo::default());
-    String::from_utf8(cluster.request(request).await.bytes().to_vec()).unwrap()
+    Api::<Pod>::default_namespaced(cluster.client()).logs(name, &LogParams::default()).await.unwrap()
 }
 
 const WORDS: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: words}, data: {greeting: hello from a file}}";
@@ -127,7 +130,7 @@ async fn a_guest_reads_its_config_map_and_its_environment() {
             name: c, image: reads, volumeMounts: [{name: words, mountPath: /words}],
             env: [{name: GREETING, valueFrom: {configMapKeyRef: {name: words, key: greeting}}}]}]";
     run(&cluster, "reads", spec).await;
-    seconds_until(&cluster, "reads", "Succeeded").await;
+    cluster.wait_for("pod/reads", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
     assert_eq!(log(&cluster, "reads").await, "HOSTNAME=reads\nGREETING=hello from a file\nhello from a file\n");
 }
 
@@ -138,7 +141,7 @@ async fn containers_share_an_empty_dir() {
         initContainers: [{name: first, image: writes, volumeMounts: [{name: shared, mountPath: /out}]}],
         containers: [{name: c, image: reads, volumeMounts: [{name: shared, mountPath: /in, readOnly: true}]}]";
     run(&cluster, "shares", spec).await;
-    seconds_until(&cluster, "shares", "Succeeded").await;
+    cluster.wait_for("pod/shares", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
     assert_eq!(log(&cluster, "shares").await, "HOSTNAME=shares\nhello from another container\n");
 }
 
@@ -149,7 +152,7 @@ async fn a_config_map_is_only_read() {
     let spec = "volumes: [{name: words, configMap: {name: words}}],
         containers: [{name: c, image: writes, volumeMounts: [{name: words, mountPath: /words}]}]";
     run(&cluster, "writes", spec).await;
-    seconds_until(&cluster, "writes", "Failed").await;
+    cluster.wait_for("pod/writes", "phase=Failed", Duration::from_mins(1)).await.unwrap();
     assert_eq!(pods(&cluster).await[0]["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 134);
 }
 
@@ -161,7 +164,7 @@ async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
         run(&cluster, image, &format!("resources: {{limits: {{{limits}}}}}, containers: {containers}")).await;
     }
     // Twice two seconds of a core take eight seconds of half a core.
-    assert_eq!(seconds_until(&cluster, "counts", "Succeeded").await, 8);
+    check_end(&cluster, "counts", "Succeeded", 8).await;
     let grows = read(&cluster, "/api/v1/namespaces/default/pods/grows").await;
     assert_eq!(grows["status"].to_string().matches("OOMKilled").count(), 1);
 }
@@ -175,7 +178,7 @@ async fn instructions_take_time_and_more_of_it_with_less_cpu() {
     {
         run(&cluster, name, &format!("containers: [{{name: c, image: counts, resources: {{limits: {{{limits}}}}}}}]"))
             .await;
-        assert_eq!(seconds_until(&cluster, name, "Succeeded").await, seconds, "{name}");
+        check_end(&cluster, name, "Succeeded", seconds).await;
     }
 }
 
@@ -211,12 +214,7 @@ async fn an_hour_of_sleep_passes_on_both_clocks_and_the_seed_decides_the_random_
                 volumeMounts: [{name: given, mountPath: /given}, {name: own, mountPath: /own}]}],
             automountServiceAccountToken: false";
         run(&cluster, "everything", spec).await;
-        assert_eq!(
-            seconds_until(&cluster, "everything", "Failed").await,
-            3600,
-            "{}",
-            log(&cluster, "everything").await
-        );
+        check_end(&cluster, "everything", "Failed", 3600).await;
         logs.push(log(&cluster, "everything").await);
         cluster.shutdown().await;
     }
