@@ -39,8 +39,8 @@ fn a_leader_cut_off_from_the_majority_loses_its_lead_and_no_acknowledged_write()
     assert_eq!(c.wait(lost), Outcome::Unknown);
     c.heal();
     c.run_until_members_agree();
-    // The cut off leader's entry is lost with its lead, so that its write is certainly not done. It is offered to the next leader, once.
-    assert_eq!((c.read(old, "a"), c.read(old, "b")), (Some(2), Some(3)));
+    // The cut off leader's entry is lost with its lead. Its client has heard that no majority is there, so no next leader gets the write.
+    assert_eq!((c.read(old, "a"), c.read(old, "b")), (Some(1), Some(3)));
     c.history().check_linearizable();
 }
 
@@ -52,8 +52,9 @@ fn a_member_without_the_majority_answers_no_read() {
     c.cut(alone, All);
     let read = c.via(alone).read("a");
     put(&mut c, "a", 2);
-    assert_eq!(c.wait(read), Outcome::Unknown);
+    assert!(matches!(c.wait(read), Outcome::Refused(status) if status.message.starts_with("no majority")));
     c.heal();
+    c.run_until_members_agree();
     assert_eq!(c.read(alone, "a"), Some(2));
 }
 
