@@ -4,7 +4,6 @@ use coracle_base::Timestamp;
 use serde_json::{Value, json};
 
 use crate::Registry;
-use crate::json::items;
 
 /// The group of the metrics API. This server serves it, unless an available APIService takes it over.
 pub const METRICS_GROUP: &str = "metrics.k8s.io";
@@ -24,14 +23,6 @@ pub fn may_store(service: &Value) -> bool {
     service["spec"]["service"].is_object()
         && !group.ends_with(".metrics.k8s.io")
         && !Registry::builtin().is_reserved(group)
-}
-
-/// The condition `Available` of an APIService, or null.
-pub fn available(object: &Value) -> &Value {
-    items(&object["status"], "conditions")
-        .iter()
-        .find(|condition| condition["type"] == "Available")
-        .unwrap_or(&Value::Null)
 }
 
 /// The status of a local APIService.

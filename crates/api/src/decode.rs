@@ -13,6 +13,7 @@ use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
 use crate::go_json;
+use crate::patch::go_kind;
 use crate::schema::{Schema, Shape, TypeId};
 
 mod in_place;
@@ -77,7 +78,7 @@ pub fn json_object_fault(bytes: &[u8]) -> Option<String> {
     }
     let found = match serde_json::from_slice::<Value>(bytes) {
         Ok(Value::Object(_) | Value::Null) => return None,
-        Ok(other) => visit::go_kind(&other),
+        Ok(other) => go_kind(&other),
         Err(error) => return Some(error.to_string()),
     };
     Some(format!("json: cannot unmarshal {found} into Go value of type map[string]interface {{}}"))
@@ -193,7 +194,7 @@ impl<'de> Visitor<'de> for TypeMetaVisitor<'_> {
                 Value::String(text) => *target = text,
                 Value::Null => {}
                 other => {
-                    let found = visit::go_kind(&other);
+                    let found = go_kind(&other);
                     *self.failure =
                         Some(format!("json: cannot unmarshal {found} into Go struct field .{key} of type string"));
                     return Err(serde::de::Error::custom("not a string"));

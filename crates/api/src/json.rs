@@ -30,7 +30,38 @@ pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 /// The items of a list field.
 #[inline]
 pub fn items<'a>(value: &'a Value, field: &str) -> &'a [Value] {
-    member(value, field).as_array().map_or(&[], Vec::as_slice)
+    list(member(value, field))
+}
+
+/// The items of a value that is a list; none for any other value.
+#[inline]
+pub fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The texts in a list field. It skips items of other types.
+pub fn texts<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a str> + Clone + use<'a> {
+    items(value, field).iter().filter_map(Value::as_str)
+}
+
+/// The same as owned strings.
+pub fn strings(value: &Value, field: &str) -> Vec<String> {
+    texts(value, field).map(str::to_owned).collect()
+}
+
+/// The integer of a field, zero where it is absent.
+pub fn number(value: &Value, field: &str) -> i64 {
+    member(value, field).as_i64().unwrap_or(0)
+}
+
+/// The value at a path of names that dots part, such as `spec.replicas`; null where it is absent.
+pub fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
+    path.split('.').fold(value, member)
+}
+
+/// The first item of an object's `status.conditions` that has this type, or null.
+pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+    items(&object["status"], "conditions").iter().find(|one| one["type"] == kind).unwrap_or(&Value::Null)
 }
 
 /// The items of a list field, to change them.
@@ -88,6 +119,22 @@ pub fn set(value: &mut Value, field: &str, to: impl Into<Value>) {
                 map.insert(field.to_owned(), to);
             }
         }
+    }
+}
+
+/// Appends an item to a list field, which it makes where it is absent.
+pub fn push(value: &mut Value, field: &str, item: impl Into<Value>) {
+    match value.get_mut(field) {
+        Some(Value::Array(list)) => list.push(item.into()),
+        _ => set(value, field, vec![item.into()]),
+    }
+}
+
+/// The same, unless the list has the item.
+pub fn include(value: &mut Value, field: &str, item: impl Into<Value>) {
+    let item = item.into();
+    if !items(value, field).contains(&item) {
+        push(value, field, item);
     }
 }
 

@@ -51,4 +51,4 @@ pub use quantity::Quantity;
 pub use registry::{Registry, Resource, Subresource};
 pub use request::{Body, Method, Request, Response, UserInfo};
 pub use selector::{FieldSelector, LabelSelector};
-pub use status::{Cause, Reason, Status, StatusDetails};
+pub use status::{Cause, Reason, Status, StatusDetails, aggregate};

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::fields::parse;
+use crate::json::{items, strings};
 use crate::{ObjectKey, Uid};
 
 /// `metav1.OwnerReference`.
@@ -55,20 +56,16 @@ impl Metadata {
     pub fn of(object: &Value) -> Self {
         let meta = &object["metadata"];
         let time = |name: &str| meta[name].as_str().and_then(|text| Timestamp::parse(text).ok());
-        let strings = |name: &str| -> Vec<String> {
-            meta[name].as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)).collect()
-        };
+
         Self {
             uid: meta["uid"].as_str().map(Uid::from),
             generation: meta["generation"].as_i64().unwrap_or(0),
             labels: string_map(&meta["labels"]),
-            owner_references: meta["ownerReferences"]
-                .as_array()
-                .into_iter()
-                .flatten()
+            owner_references: items(meta, "ownerReferences")
+                .iter()
                 .filter_map(|reference| OwnerReference::deserialize(reference).ok())
                 .collect(),
-            finalizers: strings("finalizers"),
+            finalizers: strings(meta, "finalizers"),
             creation_timestamp: time("creationTimestamp"),
             deletion_timestamp: time("deletionTimestamp"),
             deletion_grace_period_seconds: meta["deletionGracePeriodSeconds"].as_i64(),

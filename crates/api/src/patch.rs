@@ -10,7 +10,8 @@ mod strategic;
 
 use serde_json::Value;
 
-pub use go_print::go_print;
+pub(crate) use go_print::go_kind;
+pub use go_print::{go_print, go_type};
 pub use json::{COPIED_BYTES_MAX, OPERATIONS_MAX, json_patch, json_patch_traced};
 pub use merge::merge_patch;
 pub use strategic::strategic_merge;
@@ -139,14 +140,7 @@ pub fn decode(body: &[u8]) -> Result<Value, PatchError> {
 
 /// The error of Go's decoder for a body of the wrong JSON type.
 fn unexpected(value: &Value, wanted: &str) -> PatchError {
-    let found = match value {
-        Value::Null => "null",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
-    };
+    let found = go_kind(value);
     PatchError::Malformed { reason: format!("json: cannot unmarshal {found} into Go value of type {wanted}") }
 }
 

@@ -98,6 +98,11 @@ fn is_no_code(code: &u16) -> bool {
     *code == 0
 }
 
+/// Errors as Go's `Aggregate` prints them: one for itself, more in brackets.
+pub fn aggregate(errors: &[String]) -> String {
+    if let [one] = errors { one.clone() } else { format!("[{}]", errors.join(", ")) }
+}
+
 impl Cause {
     /// Several causes as one text, as Kubernetes prints them: one for itself, more in brackets, and each once.
     pub fn join(causes: &[Self]) -> String {
@@ -109,7 +114,7 @@ impl Cause {
                 each.push(text);
             }
         }
-        if each.len() == 1 { each.swap_remove(0) } else { format!("[{}]", each.join(", ")) }
+        aggregate(&each)
     }
 }
 
@@ -137,6 +142,11 @@ impl Status {
     /// A failure with a code, a reason (some of Kubernetes' have none) and a message.
     pub fn failure(code: u16, reason: Option<Reason>, message: impl Into<String>) -> Self {
         Self { status: "Failure".into(), message: message.into(), reason, details: None, code }
+    }
+
+    /// A success without an object. The answer to a deletion has the code 0.
+    pub fn success(code: u16) -> Self {
+        Self { status: "Success".into(), ..Self::failure(code, None, "") }
     }
 
     /// The same with details.

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use coracle_api::aggregation::{METRICS_GROUP, available};
-use coracle_api::json::text;
+use coracle_api::aggregation::METRICS_GROUP;
+use coracle_api::json::{condition, text};
 use coracle_api::resources::API_SERVICES;
 use coracle_api::{Body, Endpoint, ObjectKey, Reason, Registry, Request, Status};
 use coracle_store::View;
@@ -68,7 +68,7 @@ impl From<Value> for ApiService {
                 endpoint: Endpoint::of_service(&spec["service"]),
                 ca_bundle: (spec["insecureSkipTLSVerify"] != true).then(ca_bundle),
             }),
-            condition: available(&object).clone(),
+            condition: condition(&object, "Available").clone(),
             may_store: coracle_api::aggregation::may_store(&object),
         }
     }

@@ -252,5 +252,5 @@ pub(crate) fn warning(text: &str) -> String {
 
 fn yaml(json: &[u8]) -> Vec<u8> {
     let value: Value = serde_json::from_slice(json).unwrap_or_default();
-    crate::decode::to_yaml(&value).into_bytes()
+    coracle_api::yaml::to_string(&value).into_bytes()
 }

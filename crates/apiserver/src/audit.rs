@@ -236,22 +236,13 @@ fn body(request: &Request) -> Option<Value> {
     if media.contains("yaml") { yaml::parse(bytes).ok() } else { serde_json::from_slice(bytes).ok() }
 }
 
-/// As `authentication.k8s.io/v1` has a user.
+/// A user without the empty fields, as Go writes it.
 fn user(user: &UserInfo) -> Value {
-    let mut fields = Map::new();
-    if !user.name.is_empty() {
-        fields.insert("username".into(), json!(user.name));
+    let mut value = user.to_value();
+    if let Some(fields) = value.as_object_mut() {
+        fields.retain(|_, field| *field != "" && *field != json!([]));
     }
-    if !user.uid.is_empty() {
-        fields.insert("uid".into(), json!(user.uid));
-    }
-    if !user.groups.is_empty() {
-        fields.insert("groups".into(), json!(user.groups));
-    }
-    if !user.extra.is_empty() {
-        fields.insert("extra".into(), json!(user.extra));
-    }
-    Value::Object(fields)
+    value
 }
 
 /// A failure without its unbounded fields.
@@ -270,8 +261,7 @@ fn shortened(agent: &str) -> String {
     if agent.len() <= USER_AGENT_MAX {
         return agent.to_owned();
     }
-    let cut = (0..=USER_AGENT_MAX).rev().find(|at| agent.is_char_boundary(*at)).unwrap_or(0);
-    format!("{}...TRUNCATED", &agent[..cut])
+    format!("{}...TRUNCATED", &agent[..agent.floor_char_boundary(USER_AGENT_MAX)])
 }
 
 #[cfg(test)]

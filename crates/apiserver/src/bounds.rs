@@ -97,8 +97,8 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
 }
 
 /// The value at a path that leads through no list.
-fn at<'a>(object: &'a Value, place: &[&str]) -> &'a Value {
-    place.iter().flat_map(|part| part.split('.')).fold(object, |value, name| &value[name])
+fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
+    path.iter().fold(object, |value, part| coracle_api::json::at(value, part))
 }
 
 fn check_pod(spec: &str, mut check: impl FnMut(&[&str], Bounds)) {

@@ -9,23 +9,13 @@ use serde_json::Value;
 
 use crate::context::Context;
 use crate::request::negotiate::{BodyMedia, body_media};
-use crate::request::options::{FieldValidation, has_body};
+use crate::request::options::DeleteOptions;
 
 /// How much of a body that cannot be read is shown.
 const SUMMARY_BYTES: usize = 30;
 
-impl From<FieldValidation> for Strictness {
-    fn from(validation: FieldValidation) -> Self {
-        match validation {
-            FieldValidation::Ignore => Self::Ignore,
-            FieldValidation::Warn => Self::Warn,
-            FieldValidation::Strict => Self::Strict,
-        }
-    }
-}
-
 /// The request's body as an object of its resource, in the form in which it is stored.
-pub(crate) fn object(context: &mut Context<'_>, validation: FieldValidation) -> Result<Value, Status> {
+pub(crate) fn object(context: &mut Context<'_>, validation: Strictness) -> Result<Value, Status> {
     let (gvk, type_id) = (&context.resource.gvk, context.resource.type_id);
     let mut decoded = read(context.registry, context.request, gvk, type_id, validation)?;
     context.warnings.extend(decoded.warnings);
@@ -39,7 +29,7 @@ pub(crate) fn of_kind(
     group: &'static str,
     version: &'static str,
     kind: &'static str,
-    validation: FieldValidation,
+    validation: Strictness,
 ) -> Result<Value, Status> {
     let gvk = Gvk::builtin(group, version, kind);
     let type_id = type_of(context.registry, &gvk)?;
@@ -56,27 +46,26 @@ pub(crate) fn type_of(registry: &Registry, gvk: &Gvk) -> Result<TypeId, Status> 
     registry.schema().find(&name).ok_or_else(|| Status::internal(format!("type {name} is not known")))
 }
 
-/// The `DeleteOptions` of the request's body, where it has one.
-pub(crate) fn delete_options(context: &mut Context<'_>) -> Result<Option<Value>, Status> {
-    if !has_body(context.request) {
-        return Ok(None);
-    }
-    let name = "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions";
-    let type_id =
-        context.registry.schema().find(name).ok_or_else(|| Status::internal(format!("type {name} is not known")))?;
-    let schema = context.registry.schema();
+/// The `DeleteOptions` of the request's body, or of its query where it has no body.
+pub(crate) fn delete_options(context: &Context<'_>) -> Result<DeleteOptions, Status> {
+    let (request, schema) = (context.request, context.registry.schema());
     let options = Gvk::builtin("meta.k8s.io", "v1", "DeleteOptions");
-    let result = match (&context.request.body, body_media(context.request)?) {
-        (Body::Value(body), _) => decode_value(schema, type_id, body, Strictness::Warn),
-        (Body::Bytes(body), BodyMedia::Json) => decode_json(schema, type_id, body, Strictness::Warn),
-        (Body::Bytes(body), BodyMedia::Yaml) => decode_value(schema, type_id, &from_yaml(body)?, Strictness::Warn),
-        (Body::Bytes(body), BodyMedia::Protobuf) => {
-            let decoded = Envelope::open(body).and_then(|envelope| envelope.decode(schema, type_id));
-            return decoded.map(Some).map_err(|error| unreadable(&options, &error));
-        }
-        (Body::Empty, _) => return Ok(None),
+    let body = match &request.body {
+        Body::Bytes(bytes) if !bytes.is_empty() => bytes,
+        Body::Value(_) => &b""[..],
+        _ => return DeleteOptions::from_query(request),
     };
-    result.map(|decoded| Some(decoded.value)).map_err(|error| unreadable(&options, &error))
+    let (type_id, value_of) = (type_of(context.registry, &options)?, |decoded: Decoded| decoded.value);
+    let value = match (&request.body, body_media(request)?) {
+        (Body::Value(body), _) => decode_value(schema, type_id, body, Strictness::Warn).map(value_of),
+        (_, BodyMedia::Json) => decode_json(schema, type_id, body, Strictness::Warn).map(value_of),
+        (_, BodyMedia::Yaml) => decode_value(schema, type_id, &from_yaml(body)?, Strictness::Warn).map(value_of),
+        (_, BodyMedia::Protobuf) => {
+            let decoded = Envelope::open(body).and_then(|envelope| envelope.decode(schema, type_id));
+            Ok(decoded.map_err(|error| unreadable(&options, &error))?)
+        }
+    };
+    DeleteOptions::from_value(request, &value.map_err(|error| unreadable(&options, &error))?)
 }
 
 /// A protobuf body of its declared kind, in full; none where it cannot be read.
@@ -96,10 +85,9 @@ pub(crate) fn read(
     request: &coracle_api::Request,
     gvk: &Gvk,
     type_id: TypeId,
-    validation: FieldValidation,
+    strictness: Strictness,
 ) -> Result<Decoded, Status> {
     let schema = registry.schema();
-    let strictness = Strictness::from(validation);
     if type_id.is_custom() {
         return read_custom(schema, request, gvk, strictness);
     }
@@ -166,7 +154,7 @@ pub(crate) fn unknown_format(accepted: &str) -> Status {
 }
 
 /// 400: a body that does not match its kind.
-fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
+pub(crate) fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
     let (kind, version) = (&gvk.kind, &gvk.group_version.version);
     Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {error}"))
 }
@@ -240,9 +228,4 @@ fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
 /// A YAML body as a value.
 fn from_yaml(body: &[u8]) -> Result<Value, Status> {
     yaml::parse(body).map_err(|error| Status::bad_request(format!("error decoding YAML: {error}")))
-}
-
-/// A value as YAML.
-pub(crate) fn to_yaml(value: &Value) -> String {
-    yaml::to_string(value)
 }

@@ -9,7 +9,7 @@ mod retries;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::{Object, ObjectKey, Request, Response, Revision, Status};
+use coracle_api::{Object, ObjectKey, Registry, Request, Response, Revision, Status};
 use coracle_base::{Instant, Now, Rng};
 use coracle_kinds::authorize::effective_user;
 use coracle_store::{Applied, Refused, Transaction, View};
@@ -224,9 +224,22 @@ impl RequestMachine {
         self.warnings.clear();
         self.annotations.clear();
         let rng = self.rng.clone();
-        let mut run = Run {
+        let outcome = route::run(&mut self.inputs(view, &view.registry(), now, waited));
+        if self.calls.is_waiting() {
+            self.rng = rng;
+            return self.call(Replay { view: view.clone(), now, waited, collection: None });
+        }
+        self.calls.forget();
+        match outcome {
+            Ok((step, routed)) => self.take(view, now, step, routed),
+            Err(status) => self.respond(Response::from(status)),
+        }
+    }
+
+    fn inputs<'a>(&'a mut self, view: &'a View, registry: &'a Registry, now: Now, waited: bool) -> Run<'a> {
+        Run {
             options: &self.options,
-            registry: &view.registry(),
+            registry,
             request: &self.request,
             view,
             heartbeats: &self.heartbeats,
@@ -236,16 +249,6 @@ impl RequestMachine {
             annotations: &mut self.annotations,
             calls: &mut self.calls,
             waited,
-        };
-        let outcome = route::run(&mut run);
-        if self.calls.is_waiting() {
-            self.rng = rng;
-            return self.call(Replay { view: view.clone(), now, waited, collection: None });
-        }
-        self.calls.forget();
-        match outcome {
-            Ok((step, routed)) => self.take(view, now, step, routed),
-            Err(status) => self.respond(Response::from(status)),
         }
     }
 
@@ -308,7 +311,7 @@ impl RequestMachine {
                     applied.objects.iter().flatten().next().map_or(applied.revision, |stored| stored.revision());
                 presenter.shaped(code, &Arc::unwrap_or_clone(object).at(revision), shape)
             }
-            Finish::Written { code, write, shape } => match applied.objects.get(write) {
+            Finish::Written { code, shape } => match applied.objects.first() {
                 Some(Some(object)) => presenter.shaped(code, object, shape),
                 _ => Response::from(Status::internal("the write left no object")),
             },
@@ -333,20 +336,8 @@ impl RequestMachine {
 
     /// Proposes the next round of a collection's deletions, or answers when there is none.
     fn delete(&mut self, view: &View, now: Now, mut collection: Box<Collection>) -> Next {
-        let mut run = Run {
-            options: &self.options,
-            registry: &view.registry(),
-            request: &self.request,
-            view,
-            heartbeats: &self.heartbeats,
-            now,
-            rng: &mut self.rng,
-            warnings: &mut self.warnings,
-            annotations: &mut self.annotations,
-            calls: &mut self.calls,
-            waited: false,
-        };
-        match collection.next(&mut run) {
+        let next = collection.next(&mut self.inputs(view, &view.registry(), now, false));
+        match next {
             Err(_) if self.calls.is_waiting() => {
                 self.call(Replay { view: view.clone(), now, waited: false, collection: Some(collection) })
             }

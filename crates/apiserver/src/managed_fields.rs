@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use coracle_api::Status;
-use coracle_api::apply::{UpdateOptions, Versions, track_update_across};
-use coracle_api::json::{default, text};
+use coracle_api::apply::{UpdateOptions, Versions, track_update, track_update_across};
+use coracle_api::json::{default, object_mut, set, text};
 use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
 use coracle_api::schema::{Schema, TypeId};
+use coracle_api::{Gvk, Registry, Status};
+use coracle_base::Timestamp;
 use serde_json::{Value, json};
 
 use crate::context::Context;
+use crate::decode;
 use crate::request::options::WriteOptions;
 
 /// How a write came about.
@@ -128,4 +130,20 @@ impl Versions for Converter<'_, '_> {
         // All versions of a custom kind have the same type id, each in its own table.
         self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), self.context.resource.type_id, objects))
     }
+}
+
+/// Prepares the body of a review or a TokenRequest, which the server answers and never stores: drops its status, and records its fields.
+pub(crate) fn track_unstored(
+    registry: &Registry,
+    gvk: &Gvk,
+    subresource: &str,
+    (manager, time): (&str, Timestamp),
+    value: &mut Value,
+) -> Result<(), Status> {
+    object_mut(value, "metadata");
+    set(value, "status", Value::Null);
+    let update =
+        UpdateOptions { manager, api_version: &gvk.api_version(), subresource, time, status_subresource: false };
+    track_update(registry.schema(), decode::type_of(registry, gvk)?, None, value, &update);
+    Ok(())
 }

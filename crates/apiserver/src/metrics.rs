@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::aggregation::METRICS_GROUP;
+use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Resource, Response, Status, Uid};
 use coracle_base::{Now, Timestamp};
 use coracle_kinds::rules::Rules;
@@ -21,9 +22,6 @@ use crate::request::Verb;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
 use crate::step::Step;
-
-const NODES: GroupResource = GroupResource::builtin("", "nodes");
-const PODS: GroupResource = GroupResource::builtin("", "pods");
 
 /// The usage over a time window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::{Attributes, DEPTH_MAX, Object, ObjectKey, Reason, Response, Status, is_deeper_than};
 use coracle_kinds::rules::Rules;
-use coracle_store::{Transaction, Write};
+use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 
 use crate::answer::Shape;
@@ -19,12 +19,11 @@ const RESERVED_PREFIX: &str = "$serde_json::private::";
 /// The answer to give once a transaction is settled.
 #[derive(Debug)]
 pub(crate) enum Finish {
-    /// The object of one of its writes.
+    /// The object of its first write.
     Written {
         /// The HTTP status code.
         code: u16,
-        /// The index of the write.
-        write: usize,
+
         /// How it is shown.
         shape: Shape,
     },
@@ -47,6 +46,19 @@ pub(crate) struct Proposal {
     pub(crate) finish: Finish,
     /// The name was made up by the server: another may be tried when it is taken.
     pub(crate) generated_name: bool,
+}
+
+impl Proposal {
+    /// A change of `old` that the store applies only while the object is at that revision.
+    pub(crate) fn of_change(old: &Object, mut transaction: Transaction, finish: Finish) -> Box<Self> {
+        transaction.preconditions.push(Precondition::At(old.key().clone(), old.revision()));
+        Box::new(Self { transaction, key: old.key().clone(), finish, generated_name: false })
+    }
+}
+
+/// The transaction that removes an object, without preconditions yet.
+pub(crate) fn removal(key: &ObjectKey) -> Transaction {
+    Transaction { writes: vec![Write::Delete { key: key.clone() }], ..Transaction::default() }
 }
 
 /// The transaction that puts a value, without preconditions yet.

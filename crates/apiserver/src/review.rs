@@ -1,6 +1,6 @@
 //! Reviews: questions about users and their rights, answered at once and never stored.
 
-use coracle_api::apply::{UpdateOptions, track_update};
+use coracle_api::json::{entries, items, strings, text};
 use coracle_api::{Cause, Gvk, Status, UserInfo};
 use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes};
 use coracle_kinds::validation::field::{Causes, FieldPath};
@@ -11,6 +11,7 @@ use crate::answer::value_response;
 use crate::callout::{Asked, Callout, Purpose};
 use crate::context::Run;
 use crate::decode;
+use crate::managed_fields::track_unstored;
 use crate::request::negotiate::{Shown, negotiate};
 use crate::request::options::WriteOptions;
 use crate::request::{ResourcePath, Verb};
@@ -44,21 +45,7 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
     let decoded = decode::read(run.registry, run.request, &gvk, type_id, options.validation)?;
     run.warnings.extend(decoded.warnings);
     let mut value = decoded.value;
-    if !value["metadata"].is_object() {
-        value["metadata"] = json!({});
-    }
-    if let Some(map) = value.as_object_mut() {
-        // The status is the server's to say.
-        map.remove("status");
-    }
-    let update = UpdateOptions {
-        manager: &options.manager,
-        api_version: &gvk.api_version(),
-        subresource: "",
-        time: run.now.wall,
-        status_subresource: false,
-    };
-    track_update(run.registry.schema(), type_id, None, &mut value, &update);
+    track_unstored(run.registry, &gvk, "", (&options.manager, run.now.wall), &mut value)?;
     if gvk.kind == "TokenReview" {
         let token = value["spec"]["token"].as_str().unwrap_or_default().to_owned();
         if token.is_empty() {
@@ -94,16 +81,8 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
 }
 
 fn subject(spec: &Value) -> UserInfo {
-    let text = |name: &str| spec[name].as_str().unwrap_or_default().to_owned();
-    let texts =
-        |list: &Value| list.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    let extra = spec["extra"].as_object().into_iter().flatten();
-    UserInfo {
-        name: text("user"),
-        uid: text("uid"),
-        groups: texts(&spec["groups"]),
-        extra: extra.map(|(key, values)| (key.clone(), texts(values))).collect(),
-    }
+    let extra = entries(spec, "extra").map(|(key, _)| (key.clone(), strings(&spec["extra"], key))).collect();
+    UserInfo { name: text(spec, "user").into(), uid: text(spec, "uid").into(), groups: strings(spec, "groups"), extra }
 }
 
 /// Validates the spec of an access review; `own` asks for the client itself, and a local one has a namespace.
@@ -119,9 +98,7 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
         let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
         causes.invalid(&path.child("resourceAttributes"), Value::Null, why);
     }
-    let someone = spec["user"].as_str().is_some_and(|user| !user.is_empty())
-        || spec["groups"].as_array().is_some_and(|groups| !groups.is_empty());
-    if !own && !someone {
+    if !own && text(spec, "user").is_empty() && items(spec, "groups").is_empty() {
         causes.invalid(&path.child("user"), "", "at least one of user or group must be specified");
     }
     if let Some(namespace) = namespace {
@@ -139,26 +116,16 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
 
 /// Whether the user may perform the action in the spec.
 fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
-    let of = |at: &Value, name: &str| at[name].as_str().unwrap_or_default().to_owned();
-    let decision = if spec["nonResourceAttributes"].is_object() {
-        let at = &spec["nonResourceAttributes"];
-        let (verb, path) = (of(at, "verb"), of(at, "path"));
-        authority.decide(user, &Attributes::Path { verb: &verb, path: &path })
+    let asked = if let Some(at) = spec.get("nonResourceAttributes").filter(|at| at.is_object()) {
+        Attributes::Path { verb: text(at, "verb"), path: text(at, "path") }
     } else {
         let at = &spec["resourceAttributes"];
-        let (verb, group, resource) = (of(at, "verb"), of(at, "group"), of(at, "resource"));
-        let (subresource, namespace, name) = (of(at, "subresource"), of(at, "namespace"), of(at, "name"));
-        let attributes = ResourceAttributes {
-            verb: &verb,
-            group: &group,
-            resource: &resource,
-            subresource: &subresource,
-            namespace: &namespace,
-            name: &name,
-            node_name: selected_node(&at["fieldSelector"]),
-        };
-        authority.decide(user, &Attributes::Resource(attributes))
+        let [verb, group, resource, subresource, namespace, name] =
+            ["verb", "group", "resource", "subresource", "namespace", "name"].map(|field| text(at, field));
+        let node_name = selected_node(&at["fieldSelector"]);
+        Attributes::Resource(ResourceAttributes { verb, group, resource, subresource, namespace, name, node_name })
     };
+    let decision = authority.decide(user, &asked);
     let mut status = json!({ "allowed": decision.allowed });
     if !decision.reason.is_empty() {
         status["reason"] = decision.reason.into();

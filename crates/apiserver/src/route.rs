@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_api::aggregation::METRICS_GROUP;
-use coracle_api::{FieldSelector, ObjectKey, Request, Resource, Response, Status, UserInfo};
+use coracle_api::{FieldSelector, Request, Resource, Response, Status, UserInfo};
 use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes, effective_user};
 use coracle_kinds::builtin;
 use coracle_store::View;
@@ -11,7 +11,6 @@ use coracle_store::View;
 use crate::context::{Context, Routed, Run};
 use crate::custom::Custom;
 use crate::options::ServerOptions;
-use crate::proposal::Proposal;
 use crate::request::Verb;
 use crate::request::negotiate::{Encoding, Shown, negotiate};
 use crate::request::path::{self, ResourcePath, Target};
@@ -197,20 +196,6 @@ fn check_scope(resource: &Resource, path: &ResourcePath, verb: Verb) -> Result<(
         };
     }
     Ok(())
-}
-
-/// Works out the deletion of one object of a collection; `None` when there is nothing to do.
-pub(crate) fn delete_one(run: &mut Run<'_>, routed: &Routed, key: &ObjectKey) -> Result<Option<Proposal>, Status> {
-    let mut context = routed.context(run);
-    Ok(match verb::delete_collection::delete_one(&mut context, key)? {
-        Some(Step::Propose(mut proposal)) => {
-            if let Some(custom) = &routed.custom {
-                custom.store(run.calls, run.view, &mut proposal)?;
-            }
-            Some(*proposal)
-        }
-        _ => None,
-    })
 }
 
 /// Authorizes a non-resource path that the driver serves itself. Returns the user, after impersonation.

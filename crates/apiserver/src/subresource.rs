@@ -7,6 +7,7 @@ pub(crate) mod scale;
 mod token;
 mod tunnel;
 
+use coracle_api::resources::NODES;
 use coracle_api::{Resource, Status};
 
 use crate::context::Context;
@@ -15,9 +16,9 @@ use crate::request::Verb;
 use crate::step::Step;
 use crate::verb::{get, patch, update};
 
-/// Whether a resource has a subresource. Those that are streams, or not here yet, may be missing from discovery.
+/// Whether a resource has a subresource. `nodes/proxy` is missing from discovery, and answers that it is not supported.
 pub(crate) fn exists(resource: &Resource, name: &str) -> bool {
-    resource.subresource(name).is_some() || is_absent(resource, name)
+    resource.subresource(name).is_some() || (resource.group_resource == NODES && name == "proxy")
 }
 
 /// Whether a subresource has a verb.
@@ -31,16 +32,6 @@ pub(crate) fn has_verb(resource: &Resource, name: &str, verb: Verb) -> bool {
 /// Whether a subresource answers with bytes that are no object.
 pub(crate) fn is_stream(name: &str) -> bool {
     matches!(name, "log" | "exec" | "attach" | "portforward" | "proxy")
-}
-
-/// Subresources that Kubernetes has and this server has not yet.
-fn is_absent(resource: &Resource, name: &str) -> bool {
-    match &*resource.group_resource.resource {
-        _ if resource.type_id.is_custom() => false,
-
-        "nodes" => name == "proxy",
-        _ => false,
-    }
 }
 
 /// Runs a verb on a subresource.

@@ -13,7 +13,7 @@ mod tests;
 use std::sync::Arc;
 
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
-use coracle_api::{GroupResource, Status, StatusDetails, UserInfo};
+use coracle_api::{GroupResource, Status, StatusDetails, UserInfo, aggregate};
 use coracle_store::{Derived, View};
 
 pub use self::impersonate::effective_user;
@@ -122,10 +122,8 @@ impl Access<'_> {
             }
         }
         errors.dedup();
-        match errors.as_slice() {
-            [] => {}
-            [one] => reasons.push(format!("RBAC: {one}")),
-            more => reasons.push(format!("RBAC: [{}]", more.join(", "))),
+        if !errors.is_empty() {
+            reasons.push(format!("RBAC: {}", aggregate(&errors)));
         }
         Decision { allowed: false, reason: reasons.join("\n") }
     }

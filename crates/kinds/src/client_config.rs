@@ -110,11 +110,8 @@ fn check_url(text: &str, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
-    for field in ["name", "namespace"] {
-        if text(service, field).is_empty() {
-            causes.required(&path.child(field), "");
-        }
-    }
+    causes.text(service, path, "name").required();
+    causes.text(service, path, "namespace").required();
     let port = service["port"].as_i64().unwrap_or(0);
     for why in port_number(port) {
         causes.invalid(&path.child("port"), port, format!("port is not valid: {why}"));

@@ -8,7 +8,7 @@ mod scale;
 pub(crate) mod validate;
 
 use coracle_api::json::{items, restore, text};
-use coracle_api::{Attributes, Cause, Status};
+use coracle_api::{Attributes, Status};
 use coracle_base::Now;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ pub use self::scale::ScalePaths;
 use crate::rules::{Cell, Column, Generation, Row, Rules, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
-use crate::validation::field::{FieldPath, invalid_cause};
+use crate::validation::field::{Causes, FieldPath, invalid_cause};
 use crate::validation::meta::Finalizers;
 
 /// The attribute with the version in which an object is stored. No field selector can name it.
@@ -67,6 +67,7 @@ pub fn rules(version: &Value, stamp: &str) -> Rules {
         initial_status: version["subresources"]["status"].is_object().then_some(Value::Null),
         selectable: fields.map(|path| selectable(path.to_owned())).collect(),
         columns,
+        warnings: warn,
         ..Rules::with(strategy)
     }
 }
@@ -103,7 +104,7 @@ impl Strategy for CustomStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, all: &mut Causes) {
         let mut causes = match (subresource, self.root.properties.get("status").zip(object.get("status"))) {
             ("status", Some((node, status))) => {
                 let old = old.and_then(|old| old.get("status"));
@@ -115,36 +116,17 @@ impl Strategy for CustomStrategy {
         if let Some(scale) = &self.scale {
             causes.extend(scale.validate(object, subresource));
         }
-        if !self.root.has_rules {
-            return causes;
-        }
-        if causes.iter().any(|cause| BLOCKING.contains(&cause.reason.as_str())) {
+        if self.root.has_rules && causes.iter().any(|cause| BLOCKING.contains(&cause.reason.as_str())) {
             let why = "some validation rules were not checked because the object was invalid; \
                        correct the existing errors to complete validation";
             causes.push(invalid_cause("<nil>", &Value::Null, why));
         } else {
             causes.extend(rule::evaluate(&self.root, object, old, &mut { coracle_cel::BUDGET }));
         }
-        causes
-    }
 
-    fn warnings(&self, object: &Value, old: Option<&Value>, _: &str) -> Vec<String> {
-        /// Each warning is a header of the response.
-        const FINALIZERS_MAX: usize = 16;
-        let known = old.map_or(&[][..], |old| items(&old["metadata"], "finalizers"));
-        let finalizers = items(&object["metadata"], "finalizers").iter().take(FINALIZERS_MAX);
-        finalizers
-            .filter(|name| !known.contains(name))
-            .filter_map(Value::as_str)
-            .filter(|name| !name.contains('/') && !matches!(*name, "kubernetes" | "orphan" | "foregroundDeletion"))
-            .map(|name| {
-                let path = if name.contains('.') { " including a path (/)" } else { "" };
-                format!(
-                    "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} \
-                     to avoid accidental conflicts with other finalizer writers"
-                )
-            })
-            .collect()
+        for cause in causes {
+            all.add(cause);
+        }
     }
 
     fn attributes(&self, _: &Value) -> Attributes {
@@ -166,4 +148,23 @@ impl Strategy for CustomStrategy {
         };
         Row { cells: [table::name(object)].into_iter().chain(self.cells.iter().map(cell)).collect(), ..Row::default() }
     }
+}
+
+fn warn(object: &Value, old: Option<&Value>, _: &str) -> Vec<String> {
+    /// Each warning is a header of the response.
+    const FINALIZERS_MAX: usize = 16;
+    let known = old.map_or(&[][..], |old| items(&old["metadata"], "finalizers"));
+    let finalizers = items(&object["metadata"], "finalizers").iter().take(FINALIZERS_MAX);
+    finalizers
+        .filter(|name| !known.contains(name))
+        .filter_map(Value::as_str)
+        .filter(|name| !name.contains('/') && !matches!(*name, "kubernetes" | "orphan" | "foregroundDeletion"))
+        .map(|name| {
+            let path = if name.contains('.') { " including a path (/)" } else { "" };
+            format!(
+                "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} \
+                 to avoid accidental conflicts with other finalizer writers"
+            )
+        })
+        .collect()
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coracle_api::aggregate;
 use coracle_api::json::text;
 use coracle_cel::{Admission, Env, MATCH_CONDITIONS_BUDGET, Program};
 use serde_json::Value;
@@ -78,10 +79,6 @@ impl Conditions {
                 Err(why) => errors.push(format!("compilation error: {why}")),
             }
         }
-        match errors.as_slice() {
-            [] => Ok(true),
-            [one] => Err(one.clone()),
-            many => Err(format!("[{}]", many.join(", "))),
-        }
+        if errors.is_empty() { Ok(true) } else { Err(aggregate(&errors)) }
     }
 }

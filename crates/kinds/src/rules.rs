@@ -10,7 +10,7 @@ mod path;
 use std::borrow::Cow;
 
 use coracle_api::json::{restore, set};
-use coracle_api::{Attributes, Cause, Fields, Status};
+use coracle_api::{Attributes, Cause, Fields, Status, json};
 use coracle_base::Now;
 use coracle_store::DeferredOp;
 use serde_json::Value;
@@ -100,6 +100,8 @@ pub struct Rules {
     pub orphans_by_default: bool,
     /// The JSON pointer of the pod template, for its defaults and for Pod Security. It is empty for a pod itself.
     pub pod_template: Option<&'static str>,
+    /// Texts for `Warning` headers about valid but probably unintended fields. It gets the new object, the old one and the subresource.
+    pub warnings: fn(&Value, Option<&Value>, &str) -> Vec<String>,
     /// The warning that every answer about a deprecated kind carries.
     pub deprecation: Option<Text>,
     /// The `status` of a new object (null for none), if only subresources may write it. `/status` then leaves `spec` alone.
@@ -147,6 +149,7 @@ impl Rules {
             returns_deleted: false,
             orphans_by_default: false,
             pod_template: None,
+            warnings: |_, _, _| Vec::new(),
             deprecation: None,
             initial_status: None,
             defaults: Vec::new(),
@@ -207,9 +210,8 @@ impl Rules {
         let rules = if subresource == "status" { &self.status_fields } else { &self.fields };
         let mut causes = Causes::new();
         check(rules, object, old, &FieldPath::default(), &mut causes);
-        let mut causes = causes.into_vec();
-        causes.extend(self.strategy.validate(object, old, subresource));
-        causes
+        self.strategy.validate(object, old, subresource, &mut causes);
+        causes.into_vec()
     }
 
     /// See [`Strategy::validate_delete`].
@@ -217,9 +219,9 @@ impl Rules {
         self.strategy.validate_delete(context, object)
     }
 
-    /// See [`Strategy::warnings`].
+    /// The warnings about a new object (without `old`) or an update.
     pub fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        self.strategy.warnings(object, old, subresource)
+        (self.warnings)(object, old, subresource)
     }
 
     /// See [`Strategy::deferred_ops`].
@@ -228,9 +230,8 @@ impl Rules {
         context: &mut StrategyContext<'_>,
         object: &Value,
         old: Option<&Value>,
-        write: usize,
     ) -> Vec<DeferredOp> {
-        self.strategy.deferred_ops(context, object, old, write)
+        self.strategy.deferred_ops(context, object, old)
     }
 
     /// Whether a new object gets a `metadata.generation`.
@@ -242,7 +243,7 @@ impl Rules {
     pub fn generation_changed(&self, new: &Value, old: &Value) -> bool {
         match self.generation {
             Generation::None => false,
-            Generation::Of(paths) => paths.iter().any(|at| !same(path::value(new, at), path::value(old, at))),
+            Generation::Of(paths) => paths.iter().any(|at| !same(json::at(new, at), json::at(old, at))),
             Generation::Content => {
                 let mut names = [new, old].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
                 names.any(|name| name != "metadata" && new.get(name) != old.get(name))
@@ -267,7 +268,7 @@ impl Rules {
         let mut attributes = self.strategy.attributes(object);
         attributes.retain(|name, _| is_wanted(name));
         for field in self.selectable.iter().filter(|field| is_wanted(&field.name)) {
-            attributes.entry(field.name.to_string()).or_insert_with(|| match path::value(object, &field.path) {
+            attributes.entry(field.name.to_string()).or_insert_with(|| match json::at(object, &field.path) {
                 Value::Null => field.absent.to_owned(),
                 Value::String(text) => text.clone(),
                 other => other.to_string(),

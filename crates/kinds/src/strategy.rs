@@ -5,13 +5,15 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use coracle_api::{Attributes, Cause, Request, Status};
+use coracle_api::json::restore;
+use coracle_api::{Attributes, Request, Status};
 use coracle_base::{Now, Rng};
 use coracle_store::{DeferredOp, View};
 use serde_json::Value;
 
 use crate::authorize::Access;
 use crate::rules::Row;
+use crate::validation::field::Causes;
 
 /// The ranges from which Services and nodes get their addresses and ports.
 #[derive(Clone, Copy, Debug)]
@@ -105,26 +107,13 @@ pub trait Strategy: fmt::Debug + Send + Sync {
 
     /// Validates a new object (without `old`) or an update, in Kubernetes' words and order. [`crate::validation::meta`] has
     /// already checked the metadata.
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let _ = (object, old, subresource);
-        Vec::new()
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+        let _ = (object, old, subresource, causes);
     }
 
-    /// Texts for `Warning` headers about valid but probably unintended fields.
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        let _ = (object, old, subresource);
-        Vec::new()
-    }
-
-    /// The deferred operations of the write; `write` is the index of the object's `Put`.
-    fn deferred_ops(
-        &self,
-        context: &mut StrategyContext<'_>,
-        object: &Value,
-        old: Option<&Value>,
-        write: usize,
-    ) -> Vec<DeferredOp> {
-        let _ = (context, object, old, write);
+    /// The allocations and releases of a write. The object's `Put` is the first write of its transaction.
+    fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+        let _ = (context, object, old);
         Vec::new()
     }
 
@@ -138,5 +127,12 @@ pub trait Strategy: fmt::Debug + Send + Sync {
     fn row(&self, object: &Value, now: Now) -> Row {
         let _ = (object, now);
         Row::default()
+    }
+}
+
+/// Restores the metadata that a client changes. The right to a subresource must not change labels or owners.
+pub(crate) fn restore_metadata(object: &mut Value, old: &Value) {
+    for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
+        restore(&mut object["metadata"], &old["metadata"], field);
     }
 }

@@ -1,5 +1,7 @@
 //! Columns and cells that many kinds share.
 
+use std::borrow::Borrow;
+
 use coracle_api::json::{entries, items, text};
 use coracle_base::{Now, Timestamp, human_duration};
 use serde_json::Value;
@@ -119,7 +121,7 @@ pub(crate) fn labels(object: &Value, field: &str) -> String {
 }
 
 /// The first three of a list, and how many more there are.
-pub(crate) fn with_more(list: &[String], none: &str) -> String {
+pub(crate) fn with_more(list: &[impl Borrow<str>], none: &str) -> String {
     const SHOWN: usize = 3;
     if list.is_empty() {
         return none.to_owned();

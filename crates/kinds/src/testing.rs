@@ -91,9 +91,9 @@ impl World {
         self.context("", |context| rules.validate_delete(context, object))
     }
 
-    /// The deferred operations of a write.
+    /// The deferred_ops of a write.
     pub(crate) fn deferred_ops(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
-        self.context("", |context| rules.deferred_ops(context, object, old, 0))
+        self.context("", |context| rules.deferred_ops(context, object, old))
     }
 }
 

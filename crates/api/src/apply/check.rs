@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::path::PathElement;
 use super::typed::{Parts, Spec};
-use crate::patch::go_print;
+use crate::patch::{go_print, go_type};
 use crate::schema::{Schema, Shape};
 
 /// A mismatch with the schema, and its path.
@@ -135,16 +135,4 @@ impl<'s> Checker<'s> {
 /// How Go prints the wrapper that the library keeps a value in.
 fn go_value(value: &Value) -> String {
     format!("&{{{}}}", go_print(value))
-}
-
-fn go_type(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "<nil>",
-        Value::Bool(_) => "bool",
-        Value::Number(number) if number.is_f64() => "float64",
-        Value::Number(_) => "int64",
-        Value::String(_) => "string",
-        Value::Array(_) => "[]interface {}",
-        Value::Object(_) => "map[string]interface {}",
-    }
 }

@@ -151,18 +151,6 @@ static OWN_TYPES: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
     lines.filter_map(|line| line.split_once('\t')).collect()
 });
 
-/// The name of a JSON value's type in Go's errors.
-pub(super) fn go_kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
-    }
-}
-
 /// An object's key, borrowed from the text where that is possible.
 pub(super) struct Key<'de>(pub(super) Cow<'de, str>);
 

@@ -12,9 +12,10 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use super::{Resource, Subresource};
-use crate::Fields::{self, All, Only};
+use crate::Fields::{All, Only};
+use crate::json::list;
 use crate::schema::Schema;
-use crate::{GroupResource, GroupVersion, Gvk, Object};
+use crate::{Fields, GroupResource, GroupVersion, Gvk, Object};
 
 const VERSION: Fields = Only(&[("name", All), ("served", All), ("storage", All), ("subresources", All)]);
 const HEAD: Fields = Only(&[("spec", Only(&[("names", All), ("scope", All), ("versions", VERSION)])), ("status", All)]);
@@ -80,11 +81,11 @@ impl Definition {
 
     fn read_versions(&self, spec: &Value) -> Vec<DefinedVersion> {
         let (group, kind) = (&self.group_resource.group, self.accepted_name("kind"));
-        let stored = items(&spec["versions"]).iter().find(|version| version["storage"] == true);
+        let stored = list(&spec["versions"]).iter().find(|version| version["storage"] == true);
         let stored = stored.and_then(|version| version["name"].as_str()).unwrap_or_default();
         let hash = BASE64_STANDARD.encode(&Sha256::digest(format!("{group}/{stored}/{kind}"))[..8]);
         let accepted = |field: &str| {
-            items(&self.status["acceptedNames"][field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+            list(&self.status["acceptedNames"][field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
         };
         let read = |version: &Value| {
             let name = version["name"].as_str().unwrap_or_default().to_owned();
@@ -112,12 +113,12 @@ impl Definition {
             };
             DefinedVersion { resource, served: version["served"] == true, storage: version["storage"] == true }
         };
-        items(&spec["versions"]).iter().map(read).collect()
+        list(&spec["versions"]).iter().map(read).collect()
     }
 
     /// Whether the condition of this type is `True`.
     pub fn has_condition(&self, name: &str) -> bool {
-        items(&self.status["conditions"]).iter().any(|found| found["type"] == name && found["status"] == "True")
+        list(&self.status["conditions"]).iter().any(|found| found["type"] == name && found["status"] == "True")
     }
 
     /// Whether the definition is established under all the names of its `spec`.
@@ -129,13 +130,13 @@ impl Definition {
 
     /// The message about a name of the current `spec` that another definition has.
     pub fn conflict(&self) -> Option<&str> {
-        let mut conditions = items(&self.status["conditions"]).iter();
+        let mut conditions = list(&self.status["conditions"]).iter();
         let message =
             conditions.find(|found| found["type"] == "NamesAccepted" && found["status"] == "False")?["message"]
                 .as_str()?;
         // The condition may still be about a name that the `spec` has given up.
         let name = message.split('"').nth(1)?;
-        let mut wanted = self.names.as_object()?.values().chain(items(&self.names["shortNames"]));
+        let mut wanted = self.names.as_object()?.values().chain(list(&self.names["shortNames"]));
         wanted.any(|wanted| wanted == name).then_some(message)
     }
 
@@ -173,10 +174,6 @@ impl Definition {
 pub(super) fn group_and_plural(name: &str) -> (&str, &str) {
     let (plural, group) = name.split_once('.').unwrap_or((name, ""));
     (group, plural)
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// A sort key that puts the preferred version first: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other names alphabetically.

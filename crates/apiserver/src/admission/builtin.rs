@@ -34,7 +34,7 @@ pub(crate) fn deferred_ops(
     old: Option<&Value>,
 ) -> Result<Vec<DeferredOp>, Status> {
     let strategy = context.strategy;
-    let mut deferred_ops = strategy.deferred_ops(&mut context.for_strategy(), object, old, 0);
+    let mut deferred_ops = strategy.deferred_ops(&mut context.for_strategy(), object, old);
     deferred_ops.extend(quota::charges(context, object, old)?);
     Ok(deferred_ops)
 }

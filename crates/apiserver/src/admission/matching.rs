@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api::json::{items, text};
+use coracle_api::json::{items, strings, text};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::{LabelSelector, Metadata, ObjectKey, Registry, Resource, Status};
 use coracle_store::View;
@@ -65,7 +65,7 @@ fn allows(patterns: &[String], word: &str) -> bool {
 impl Rule {
     fn list(value: &Value, field: &str) -> Vec<Self> {
         let read = |rule: &Value| {
-            let texts = |field| items(rule, field).iter().filter_map(Value::as_str).map(str::to_owned).collect();
+            let texts = |field| strings(rule, field);
             Self {
                 operations: texts("operations"),
                 groups: texts("apiGroups"),

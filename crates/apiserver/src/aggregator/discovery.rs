@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use coracle_api::json::{items, text};
+use coracle_api::json::{items, push, text};
 use coracle_api::registry::version_priority;
 use coracle_api::{GroupVersion, Request, Response, Status, openapi};
 use coracle_store::View;
@@ -99,9 +99,11 @@ fn resources(list: &Value) -> Vec<Value> {
                 resource[field] = texts(field);
             }
         } else {
-            let mut all = take_list(&mut resource["subresources"]);
-            all.push(json!({"subresource": subresource, "responseKind": kind, "verbs": texts("verbs")}));
-            resource["subresources"] = all.into();
+            push(
+                resource,
+                "subresources",
+                json!({"subresource": subresource, "responseKind": kind, "verbs": texts("verbs")}),
+            );
         }
     }
     found.into_values().collect()

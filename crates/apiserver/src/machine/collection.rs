@@ -11,7 +11,8 @@ use coracle_store::{Refused, Transaction};
 use super::Proposed;
 use super::retries::Retries;
 use crate::context::{Routed, Run};
-use crate::{error, route};
+use crate::error;
+use crate::verb::delete_collection::delete_one;
 
 /// The most deletions of a collection in one round. They fill one log entry without delaying other requests on the thread.
 const ROUND_MAX: usize = 512;
@@ -44,7 +45,7 @@ impl Collection {
         while transactions.len() < ROUND_MAX
             && let Some(doomed) = self.left.pop_front()
         {
-            let outcome = route::delete_one(run, &self.routed, &doomed.key);
+            let outcome = delete_one(&mut self.routed.context(run), &doomed.key);
             if run.calls.is_waiting() && transactions.is_empty() {
                 // The same object comes first when the webhooks have answered.
                 self.left.push_front(doomed);

@@ -1,9 +1,11 @@
 //! The query as `ListOptions`, `CreateOptions`, `UpdateOptions`, `PatchOptions` and `DeleteOptions`, with Kubernetes' checks.
 
-use coracle_api::{Body, Cause, FieldSelector, LabelSelector, Request, Resource, Revision, Status};
+use coracle_api::decode::Strictness;
+use coracle_api::json::strings;
+use coracle_api::{Cause, FieldSelector, LabelSelector, Request, Resource, Revision, Status};
 use coracle_kinds::rules::Rules;
 use coracle_kinds::validation::field::{field_cause, forbidden_cause, not_supported_cause, required_cause};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The longest field manager, in characters.
 const FIELD_MANAGER_MAX: usize = 128;
@@ -49,8 +51,8 @@ impl ListOptions {
     /// Reads and checks the options of a LIST (or a deletecollection), or of a watch.
     pub(crate) fn parse(request: &Request, resource: &Resource, strategy: &Rules, watch: bool) -> Result<Self, Status> {
         let mut options = Self::selectors(request, resource, strategy)?;
-        options.limit = number(request, "limit")?.unwrap_or(0) as usize;
-        options.timeout_seconds = number(request, "timeoutSeconds")?;
+        options.limit = number(request, "limit")?.unwrap_or(0).max(0) as usize;
+        options.timeout_seconds = number(request, "timeoutSeconds")?.and_then(|seconds| seconds.try_into().ok());
         request.param("continue").unwrap_or_default().clone_into(&mut options.continue_token);
         options.bookmarks = flag(request, "allowWatchBookmarks");
         options.send_initial_events = request.param("sendInitialEvents").map(|_| flag(request, "sendInitialEvents"));
@@ -88,42 +90,28 @@ impl ListOptions {
     /// Source: `ValidateListOptions` of `k8s.io/apimachinery`.
     fn versions(&mut self, request: &Request, watch: bool) -> Result<(), Status> {
         let mut causes = Vec::new();
+        let forbidden = |why| forbidden_cause("resourceVersionMatch", why);
         let version = request.param("resourceVersion").unwrap_or_default();
         let matching = request.param("resourceVersionMatch").unwrap_or_default();
         if watch && self.send_initial_events.is_some() {
             if matching != "NotOlderThan" {
-                causes.push(forbidden_cause(
-                    "resourceVersionMatch",
-                    "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
-                ));
+                causes.push(forbidden("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan"));
             }
         } else if watch && !matching.is_empty() {
-            causes.push(forbidden_cause(
-                "resourceVersionMatch",
-                "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
-            ));
+            causes.push(forbidden("resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided"));
         } else if !watch && self.send_initial_events.is_some() {
             causes.push(forbidden_cause("sendInitialEvents", "sendInitialEvents is forbidden for list"));
         } else if !matching.is_empty() {
             if version.is_empty() {
-                causes.push(forbidden_cause(
-                    "resourceVersionMatch",
-                    "resourceVersionMatch is forbidden unless resourceVersion is provided",
-                ));
+                causes.push(forbidden("resourceVersionMatch is forbidden unless resourceVersion is provided"));
             }
             if !self.continue_token.is_empty() {
-                causes.push(forbidden_cause(
-                    "resourceVersionMatch",
-                    "resourceVersionMatch is forbidden when continue is provided",
-                ));
+                causes.push(forbidden("resourceVersionMatch is forbidden when continue is provided"));
             }
             if !matches!(matching, "Exact" | "NotOlderThan") {
                 causes.push(not_supported_cause("resourceVersionMatch", matching, &["Exact", "NotOlderThan"]));
             } else if matching == "Exact" && version == "0" {
-                causes.push(forbidden_cause(
-                    "resourceVersionMatch",
-                    "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"",
-                ));
+                causes.push(forbidden("resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\""));
             }
         }
         if !causes.is_empty() {
@@ -158,11 +146,8 @@ pub(crate) fn parse_revision(text: &str) -> Result<Option<Revision>, Status> {
         return Ok(None);
     }
     Revision::parse(text).map(Some).ok_or_else(|| {
-        let cause = field_cause(
-            "FieldValueInvalid",
-            "resourceVersion",
-            format!("Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"),
-        );
+        let message = format!("Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax");
+        let cause = field_cause("FieldValueInvalid", "resourceVersion", message);
         Status::invalid("meta.k8s.io", "ListOptions", "", vec![cause])
     })
 }
@@ -187,22 +172,11 @@ fn check_field(field: &str, resource: &Resource, strategy: &Rules) -> Result<(),
     }))
 }
 
-fn number(request: &Request, name: &str) -> Result<Option<u64>, Status> {
+fn number(request: &Request, name: &str) -> Result<Option<i64>, Status> {
     let Some(text) = request.param(name).filter(|text| !text.is_empty()) else { return Ok(None) };
     let number: i64 =
         text.parse().map_err(|_| Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax")))?;
-    Ok(u64::try_from(number).ok())
-}
-
-/// How unknown and duplicate fields of a body are taken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FieldValidation {
-    /// Dropped in silence.
-    Ignore,
-    /// Dropped with a warning each.
-    Warn,
-    /// Refused.
-    Strict,
+    Ok(Some(number))
 }
 
 /// The common fields of `CreateOptions`, `UpdateOptions` and `PatchOptions`.
@@ -211,7 +185,7 @@ pub(crate) struct WriteOptions {
     /// Nothing is stored.
     pub(crate) dry_run: bool,
     /// The handling of unknown fields.
-    pub(crate) validation: FieldValidation,
+    pub(crate) validation: Strictness,
     /// The manager of the written fields.
     pub(crate) manager: String,
     /// `force` of an apply patch.
@@ -237,12 +211,12 @@ impl WriteOptions {
             causes.push(field_cause("FieldValueInvalid", "fieldManager", message));
         }
         let validation = match request.param("fieldValidation").unwrap_or_default() {
-            "" | "Warn" => FieldValidation::Warn,
-            "Ignore" => FieldValidation::Ignore,
-            "Strict" => FieldValidation::Strict,
+            "" | "Warn" => Strictness::Warn,
+            "Ignore" => Strictness::Ignore,
+            "Strict" => Strictness::Strict,
             other => {
                 causes.push(not_supported_cause("fieldValidation", other, &["Ignore", "Strict", "Warn"]));
-                FieldValidation::Warn
+                Strictness::Warn
             }
         };
         if !causes.is_empty() {
@@ -307,36 +281,20 @@ pub(crate) struct DeleteOptions {
 }
 
 impl DeleteOptions {
-    /// Reads the options out of a decoded body, or out of the query where there is no body.
-    pub(crate) fn parse(request: &Request, body: Option<&Value>) -> Result<Self, Status> {
-        let value = match body {
-            Some(body) => body.clone(),
-            None => Self::from_query(request)?,
-        };
+    /// Reads the options of a request without a body.
+    pub(crate) fn from_query(request: &Request) -> Result<Self, Status> {
+        let value = json!({
+            "gracePeriodSeconds": number(request, "gracePeriodSeconds")?,
+            "propagationPolicy": request.param("propagationPolicy"),
+            "orphanDependents": request.param("orphanDependents").map(|_| flag(request, "orphanDependents")),
+        });
         Self::from_value(request, &value)
-    }
-
-    fn from_query(request: &Request) -> Result<Value, Status> {
-        let mut map = serde_json::Map::new();
-        if let Some(text) = request.param("gracePeriodSeconds").filter(|text| !text.is_empty()) {
-            let seconds: i64 = text
-                .parse()
-                .map_err(|_| Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax")))?;
-            map.insert("gracePeriodSeconds".into(), seconds.into());
-        }
-        if let Some(policy) = request.param("propagationPolicy") {
-            map.insert("propagationPolicy".into(), policy.into());
-        }
-        if request.param("orphanDependents").is_some() {
-            map.insert("orphanDependents".into(), flag(request, "orphanDependents").into());
-        }
-        Ok(Value::Object(map))
     }
 
     /// Reads the options out of a value; `dryRun` of the query counts too.
     pub(crate) fn from_value(request: &Request, value: &Value) -> Result<Self, Status> {
         let mut dry_run = dry_run_values(request);
-        dry_run.extend(value["dryRun"].as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)));
+        dry_run.extend(strings(value, "dryRun"));
         let mut causes = dry_run_causes(&dry_run);
         let orphan = value["orphanDependents"].as_bool();
         let policy = value["propagationPolicy"].as_str().filter(|policy| !policy.is_empty());
@@ -368,15 +326,6 @@ impl DeleteOptions {
             uid: text("uid"),
             resource_version: text("resourceVersion"),
         })
-    }
-}
-
-/// Whether a request has a body at all.
-pub(crate) fn has_body(request: &Request) -> bool {
-    match &request.body {
-        Body::Empty => false,
-        Body::Bytes(bytes) => !bytes.is_empty(),
-        Body::Value(_) => true,
     }
 }
 

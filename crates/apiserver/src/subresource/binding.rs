@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use coracle_api::resources::PODS;
-use coracle_api::{GroupResource, Object, ObjectKey, Outline, Response, Status};
-use coracle_kinds::builtin::add_topology;
-use coracle_kinds::validation::field::{Causes, FieldPath};
-use coracle_store::{Precondition, Transaction};
+use coracle_api::{Cause, GroupResource, Object, ObjectKey, Outline, Response, Status};
+use coracle_kinds::builtin::{add_topology, rules_of};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -35,7 +33,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     check_pod(old, &spec, &binding)?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     add_topology(context.view, &node, &mut binding);
-    let answer = success();
+    let answer = Response::from(Status::success(201));
     if options.dry_run {
         return Ok(Step::Respond(answer));
     }
@@ -49,17 +47,8 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     pod.set("status", &status);
     let mut attributes = old.attributes().clone();
     attributes.insert("spec.nodeName".into(), node);
-    let key = old.key().clone();
-    let preconditions = vec![Precondition::At(key.clone(), old.revision())];
-    let transaction = Transaction { preconditions, ..put_body(&key, pod.into_text().into(), attributes)? };
-    let finish = Finish::Answer(answer);
-    Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })))
-}
-
-/// 201: `Status` with success.
-pub(super) fn success() -> Response {
-    let status = Status { status: "Success".into(), message: String::new(), reason: None, details: None, code: 201 };
-    Response::from(status)
+    let transaction = put_body(old.key(), pod.into_text().into(), attributes)?;
+    Ok(Step::Propose(Proposal::of_change(old, transaction, Finish::Answer(answer))))
 }
 
 /// Gives the pod's name: the path's, or the binding's own when it was posted to the collection `bindings`.
@@ -69,21 +58,9 @@ fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
     if !stated.is_empty() && stated != name {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
-    let (mut causes, path, target) = (Causes::new(), FieldPath::new("target"), &binding["target"]);
-    if let Some(kind) = target["kind"].as_str().filter(|kind| !matches!(*kind, "" | "Node")) {
-        causes.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
-    }
-    if target["name"].as_str().unwrap_or_default().is_empty() {
-        causes.required(&path.child("name"), "");
-    }
+    let causes = rules_of(&GroupResource::builtin("", "bindings")).validate(binding, None, "");
     // Kubernetes answers with the bare texts here.
-    let faults: Vec<String> =
-        causes.into_vec().iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect();
-    match faults.as_slice() {
-        [] => Ok(name.to_owned()),
-        [one] => Err(Status::failure(500, None, one)),
-        many => Err(Status::failure(500, None, format!("[{}]", many.join(", ")))),
-    }
+    if causes.is_empty() { Ok(name.to_owned()) } else { Err(Status::failure(500, None, Cause::join(&causes))) }
 }
 
 fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(), Status> {

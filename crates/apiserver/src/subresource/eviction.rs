@@ -8,7 +8,6 @@ use coracle_base::Now;
 use coracle_kinds::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
-use super::binding::success;
 use crate::context::Context;
 use crate::proposal::Finish;
 use crate::request::options::{DeleteOptions, WriteOptions};
@@ -34,11 +33,11 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     let pod = existing(context)?;
     let spent = budget::spend(context.view, pod)?;
     Ok(match delete::plan(context, pod, &options)? {
-        Plan::Answer(_) => Step::Respond(success()),
+        Plan::Answer(_) => Step::Respond(Status::success(201).into()),
         Plan::Write(mut proposal) => {
             proposal.transaction.preconditions.extend(spent.preconditions);
             proposal.transaction.writes.extend(spent.writes);
-            proposal.finish = Finish::Answer(success());
+            proposal.finish = Finish::Answer(Status::success(201).into());
             Step::Propose(proposal)
         }
     })

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use coracle_api::{Request, Response, Status, Uid};
+use coracle_api::{Object, Request, Response, Status, Uid};
 use coracle_base::Timestamp;
-use coracle_kinds::validation::field::{field_cause, forbidden_cause, not_supported_cause};
+use coracle_kinds::validation::field::{forbidden_cause, invalid_cause, not_supported_cause};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -26,8 +26,7 @@ pub(super) fn log(context: &mut Context<'_>) -> Result<Step, Status> {
         return Ok(Step::Respond(Response { status: 204, ..Response::default() }));
     }
     check_state(&pod, &container, &options)?;
-    let uid = object.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
-    let pod = (context.path.namespace.clone(), context.path.name.clone(), uid);
+    let pod = identity(object);
     Ok(Step::Tunnel(TunnelSpec::Log { node: node.to_owned(), pod, container, options }))
 }
 
@@ -36,19 +35,12 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
     let mut causes = Vec::new();
     let mut number = |name: &str, least: i64| -> Option<i64> {
         let text = request.param(name).filter(|text| !text.is_empty())?;
-        match text.parse::<i64>() {
-            Ok(number) if number >= least => Some(number),
-            Ok(number) => {
-                let message = format!("Invalid value: {number}: must be greater than or equal to {least}");
-                causes.push(field_cause("FieldValueInvalid", name, message));
-                None
-            }
-            Err(_) => {
-                let message = format!("Invalid value: {text:?}: must be an integer");
-                causes.push(field_cause("FieldValueInvalid", name, message));
-                None
-            }
-        }
+        causes.push(match text.parse::<i64>() {
+            Ok(number) if number >= least => return Some(number),
+            Ok(number) => invalid_cause(name, &number.into(), &format!("must be greater than or equal to {least}")),
+            Err(_) => invalid_cause(name, &text.into(), "must be an integer"),
+        });
+        None
     };
     let (tail, bytes, since) = (number("tailLines", 0), number("limitBytes", 1), number("sinceSeconds", 1));
     let mut since_time = None;
@@ -58,9 +50,7 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
                 causes.push(forbidden_cause("", "at most one of `sinceTime` or `sinceSeconds` may be specified"));
             }
             Ok(time) => since_time = Some(time),
-            Err(error) => {
-                causes.push(field_cause("FieldValueInvalid", "sinceTime", format!("Invalid value: {text:?}: {error}")));
-            }
+            Err(error) => causes.push(invalid_cause("sinceTime", &text.into(), &error.to_string())),
         }
     }
     let stream = match request.param("stream") {
@@ -150,4 +140,10 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
         other => other.to_owned(),
     };
     Err(Status::bad_request(format!("container {container:?} in pod {name:?} is waiting to start: {why}")))
+}
+
+/// The namespace, the name and the uid by which a node knows a pod.
+pub(super) fn identity(pod: &Object) -> (String, String, Uid) {
+    let uid = pod.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
+    (pod.key().namespace.to_string(), pod.key().name.to_string(), uid)
 }

@@ -6,8 +6,9 @@ use coracle_api::apply::check_config;
 use coracle_api::json::{restore, set_kind};
 use coracle_api::patch::merge_patch;
 use coracle_api::schema::TypeId;
-use coracle_api::{Cause, Gvk, Object, Status};
-use coracle_kinds::validation::field::{field_cause, required_cause};
+use coracle_api::{GroupResource, Gvk, Object, Status};
+use coracle_kinds::builtin::rules_of;
+use coracle_kinds::validation::field::required_cause;
 use serde_json::{Value, json};
 
 use crate::answer::Shape;
@@ -96,7 +97,8 @@ fn store(
     set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
     let before = scale_of(&value, context.custom);
     admission::mutate(context, &mut scale, Some(&before))?;
-    let causes = wrong(&scale, &name);
+    let mut causes = Vec::from_iter((scale["metadata"]["name"] != name).then(|| required_cause("metadata.name", "")));
+    causes.extend(rules_of(&GroupResource::builtin("autoscaling", "scales")).validate(&scale, None, ""));
     if !causes.is_empty() {
         return Err(Status::invalid("autoscaling", "Scale", &name, causes));
     }
@@ -114,16 +116,4 @@ fn store(
         change = managed_fields::Change::Apply;
     }
     whole::propose(context, value, old, options, change, Shape::Scale)
-}
-
-fn wrong(scale: &Value, name: &str) -> Vec<Cause> {
-    let mut causes = Vec::new();
-    if scale["metadata"]["name"].as_str() != Some(name) {
-        causes.push(required_cause("metadata.name", ""));
-    }
-    if let Some(replicas) = scale["spec"]["replicas"].as_i64().filter(|replicas| *replicas < 0) {
-        let message = format!("Invalid value: {replicas}: must be greater than or equal to 0");
-        causes.push(field_cause("FieldValueInvalid", "spec.replicas", message));
-    }
-    causes
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::apply::{UpdateOptions, track_update};
+use coracle_api::json::strings;
 use coracle_api::resources::{NODES, PODS, SECRETS};
 use coracle_api::{Cause, GroupResource, GroupVersion, Gvk, Object, ObjectKey, Status};
 use coracle_kinds::validation::field::invalid_cause;
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::answer::value_response;
 use crate::callout::{Asked, Callout, Purpose};
 use crate::context::Context;
+use crate::managed_fields::track_unstored;
 use crate::request::options::WriteOptions;
 use crate::service_account::{Bound, ISSUER};
 use crate::step::Step;
@@ -35,14 +36,16 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "CreateOptions", false)?;
     let mut request = decode::of_kind(context, GROUP, "v1", KIND, options.validation)?;
     let account = existing(context)?;
-    track(context, &options, &mut request)?;
+    let spec = &mut request["spec"];
+    spec["expirationSeconds"] = spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT).into();
+    let gvk = Gvk::builtin(GROUP, "v1", KIND);
+    track_unstored(context.registry, &gvk, "token", (&options.manager, context.now.wall), &mut request)?;
     admission::mutate(context, &mut request, None)?;
     complete(context, &mut request)?;
     admission::validate(context, &request, None)?;
     let spec = &request["spec"];
     let seconds = spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT);
-    let audiences: Vec<String> =
-        spec["audiences"].as_array().into_iter().flatten().filter_map(|a| a.as_str().map(str::to_owned)).collect();
+    let audiences = strings(spec, "audiences");
     let bound = bound(context, &spec["boundObjectRef"])?;
     let bound: Vec<Bound<'_>> = bound.iter().map(|(kind, object)| (*kind, &**object)).collect();
     let of_pod = bound.iter().any(|(kind, _)| *kind == "pod");
@@ -57,27 +60,6 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     }
     let asked = Asked { object: request, encoding: context.encoding, purpose: Purpose::Token };
     Ok(Step::Call(Callout::SignToken { claims }, Box::new(asked)))
-}
-
-/// Records the managed fields, as for any created object.
-fn track(context: &Context<'_>, options: &WriteOptions, request: &mut Value) -> Result<(), Status> {
-    if let Some(map) = request.as_object_mut() {
-        // The status is the server's to say.
-        map.remove("status");
-    }
-    let spec = &mut request["spec"];
-    spec["expirationSeconds"] = spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT).into();
-    metadata_of(request);
-    let gvk = Gvk::builtin(GROUP, "v1", KIND);
-    let update = UpdateOptions {
-        manager: &options.manager,
-        api_version: &gvk.api_version(),
-        subresource: "token",
-        time: context.now.wall,
-        status_subresource: false,
-    };
-    track_update(context.registry.schema(), decode::type_of(context.registry, &gvk)?, None, request, &update);
-    Ok(())
 }
 
 /// Defaults and validates the request.

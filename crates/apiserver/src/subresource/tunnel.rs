@@ -1,7 +1,7 @@
 //! Subresources that join the client to byte streams: exec, attach, port-forward and proxy.
 
-use coracle_api::json::{items, text};
-use coracle_api::{Status, Uid};
+use coracle_api::Status;
+use coracle_api::json::{items, strings, text};
 
 use super::log;
 use crate::context::Context;
@@ -17,8 +17,7 @@ pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
     let pod = existing(context)?;
     let node = node_of(context)?;
     let ports = items(&options, "ports").iter().filter_map(|port| u16::try_from(port.as_u64()?).ok()).collect();
-    let uid = pod.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
-    let pod = (context.path.namespace.clone(), context.path.name.clone(), uid);
+    let pod = log::identity(pod);
     Ok(Step::Tunnel(TunnelSpec::PortForward { node, pod, ports }))
 }
 
@@ -83,14 +82,12 @@ pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
     if !(streams.stdin || streams.stdout || streams.stderr) {
         return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
-    let command: Vec<String> =
-        items(&options, "command").iter().filter_map(|word| word.as_str().map(str::to_owned)).collect();
+    let command = strings(&options, "command");
     let is_exec = context.path.subresource == "exec";
     if is_exec && command.is_empty() {
         return Err(Status::bad_request("you must specify at least one command for the container"));
     }
-    let uid = object.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
-    let pod = (context.path.namespace.clone(), context.path.name.clone(), uid);
+    let pod = log::identity(object);
     Ok(Step::Tunnel(TunnelSpec::Session { node, pod, container, command: is_exec.then_some(command), streams }))
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::answer::Shape;
 use crate::context::Context;
-use crate::decode::with_kind;
+use crate::decode::{unreadable, with_kind};
 use crate::error;
 use crate::managed_fields::{Change, Converter};
 use crate::request::options::WriteOptions;
@@ -28,10 +28,8 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
     });
     let (schema, resource) = (context.registry.schema(), context.resource);
     let applied = applied(context, before.as_ref(), &config, options)?;
-    let decoded = decode_value(schema, resource.type_id, &applied, Strictness::Ignore).map_err(|error| {
-        let (kind, version) = (&resource.gvk.kind, &resource.gvk.group_version.version);
-        Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {error}"))
-    })?;
+    let decoded = decode_value(schema, resource.type_id, &applied, Strictness::Ignore)
+        .map_err(|error| unreadable(&resource.gvk, &error))?;
     let mut value = with_kind(resource, decoded.value);
     resource.to_stored(&mut value);
     let namespace = context.path.namespace.clone();

@@ -98,7 +98,7 @@ pub(crate) fn propose(
         metadata_of(&mut value).remove("resourceVersion");
         return Ok(Step::Respond(context.presenter().unstored(201, &value)));
     }
-    let finish = Finish::Written { code: 201, write: 0, shape: Shape::Object };
+    let finish = Finish::Written { code: 201, shape: Shape::Object };
     Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name })))
 }
 

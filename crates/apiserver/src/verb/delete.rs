@@ -9,23 +9,21 @@ use std::sync::Arc;
 
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::{GroupResource, Object, ObjectKey, Response, Status, StatusDetails};
-use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 
 use self::grace::Grace;
 use crate::answer::Shape;
 use crate::context::Context;
-use crate::proposal::{Finish, Proposal, put};
+use crate::proposal::{Finish, Proposal, put, removal};
 use crate::request::options::DeleteOptions;
 use crate::step::Step;
-use crate::verb::create::{metadata_of, value_of};
+use crate::verb::create::value_of;
 use crate::verb::get::current;
 use crate::{admission, decode};
 
 /// Deletes the object that the path names.
 pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
-    let body = decode::delete_options(context)?;
-    let options = DeleteOptions::parse(context.request, body.as_ref())?;
+    let options = decode::delete_options(context)?;
     if options.propagation.is_none() && context.resource.group_resource == coracle_api::resources::JOBS {
         let warning = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
                        or set propagationPolicy=Orphan to suppress this warning";
@@ -88,18 +86,16 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
             gone(context, object, &value)
         }));
     }
-    let key = object.key().clone();
-    let (write, finish) = if kept {
+    let key = object.key();
+    let (transaction, finish) = if kept {
         let code = if options.orphan_false { 202 } else { 200 };
-        (put(strategy, &key, value)?.writes, Finish::Written { code, write: 0, shape: Shape::Object })
+        (put(strategy, key, value)?, Finish::Written { code, shape: Shape::Object })
     } else if context.strategy.returns_deleted {
-        (vec![Write::Delete { key: key.clone() }], Finish::Removed(Box::new(value)))
+        (removal(key), Finish::Removed(Box::new(value)))
     } else {
-        (vec![Write::Delete { key: key.clone() }], Finish::Answer(success(context, object)))
+        (removal(key), Finish::Answer(success(context, object)))
     };
-    let preconditions = vec![Precondition::At(key.clone(), object.revision())];
-    let transaction = Transaction { preconditions, writes: write, ..Transaction::default() };
-    Ok(Plan::Write(Box::new(Proposal { transaction, key, finish, generated_name: false })))
+    Ok(Plan::Write(Proposal::of_change(object, transaction, finish)))
 }
 
 fn gone(context: &Context<'_>, object: &Arc<Object>, value: &Value) -> Response {
@@ -116,9 +112,7 @@ fn success(context: &Context<'_>, object: &Arc<Object>) -> Response {
         uid: object.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default(),
         ..StatusDetails::default()
     };
-    let status =
-        Status { status: "Success".into(), message: String::new(), reason: None, details: Some(details), code: 0 };
-    Response::from(status)
+    Status::success(0).with_details(details).into()
 }
 
 fn check_preconditions(context: &Context<'_>, object: &Object, options: &DeleteOptions) -> Result<(), Status> {
@@ -145,14 +139,4 @@ fn check_preconditions(context: &Context<'_>, object: &Object, options: &DeleteO
         return Err(Status::conflict(&kind, name, why));
     }
     Ok(())
-}
-
-/// Removes a field of an object's metadata, or sets it to a list.
-fn set_list(value: &mut Value, field: &str, list: Vec<String>) {
-    let metadata = metadata_of(value);
-    if list.is_empty() {
-        metadata.remove(field);
-    } else {
-        metadata.insert(field.into(), list.into());
-    }
 }

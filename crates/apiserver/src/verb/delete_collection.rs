@@ -4,21 +4,20 @@ use coracle_api::{ObjectKey, Status};
 
 use crate::admission::Operation;
 use crate::context::Context;
-use crate::request::options::{DeleteOptions, ListOptions};
+use crate::proposal::Proposal;
+use crate::request::options::ListOptions;
 use crate::step::Step;
 use crate::verb::delete::{self, Plan};
-use crate::verb::list::{self, Unread};
+use crate::verb::list;
 use crate::{admission, decode};
 
 /// Lists the objects to delete; the answer is the list as it was before.
 pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Status> {
-    let body = decode::delete_options(context)?;
-    let deletion = DeleteOptions::parse(context.request, body.as_ref())?;
+    let deletion = decode::delete_options(context)?;
     let options = ListOptions::parse(context.request, context.resource, context.strategy, false)?;
     let page = match list::read(context, &options) {
         Ok(page) => page,
-        Err(Unread::Refused(status)) => return Err(status),
-        Err(Unread::Answer(response)) => return Ok(Step::Respond(*response)),
+        Err(response) => return Ok(Step::Respond(response)),
     };
     let answer = context.presenter().list(&page.meta, &page.objects);
     if deletion.dry_run && !admission::may_see(context, Operation::Delete) {
@@ -29,12 +28,12 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
 }
 
 /// The deletion of one of them; `None` when it is gone or going already.
-pub(crate) fn delete_one(context: &mut Context<'_>, key: &ObjectKey) -> Result<Option<Step>, Status> {
-    let body = decode::delete_options(context)?;
-    let options = DeleteOptions::parse(context.request, body.as_ref())?;
+pub(crate) fn delete_one(context: &mut Context<'_>, key: &ObjectKey) -> Result<Option<Box<Proposal>>, Status> {
+    let options = decode::delete_options(context)?;
     let Some(object) = &context.object(key)? else { return Ok(None) };
-    match delete::plan(context, object, &options)? {
-        Plan::Write(proposal) => Ok(Some(Step::Propose(proposal))),
-        Plan::Answer(_) => Ok(None),
+    let Plan::Write(mut proposal) = delete::plan(context, object, &options)? else { return Ok(None) };
+    if let Some(custom) = context.custom {
+        custom.store(context.calls, context.view, &mut proposal)?;
     }
+    Ok(Some(proposal))
 }

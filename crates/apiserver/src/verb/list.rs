@@ -4,7 +4,7 @@ mod token;
 
 use std::sync::Arc;
 
-use coracle_api::{Object, ObjectKey, Revision, Status};
+use coracle_api::{Object, ObjectKey, Response, Revision, Status};
 use coracle_store::View;
 
 use self::token::Token;
@@ -25,8 +25,7 @@ pub(crate) fn list(context: &mut Context<'_>) -> Result<Step, Status> {
     }
     let page = match read(context, &options) {
         Ok(page) => page,
-        Err(Unread::Refused(status)) => return Err(status),
-        Err(Unread::Answer(response)) => return Ok(Step::Respond(*response)),
+        Err(response) => return Ok(Step::Respond(response)),
     };
     Ok(Step::List(page.meta, page.objects))
 }
@@ -40,19 +39,10 @@ pub(crate) struct Page {
     pub(crate) objects: Vec<Arc<Object>>,
 }
 
-/// Why there is no page.
-#[derive(Debug)]
-pub(crate) enum Unread {
-    /// A status says it all.
-    Refused(Status),
-    /// A whole answer: a status whose metadata has a token to go on with.
-    Answer(Box<coracle_api::Response>),
-}
-
-/// Reads a page.
-pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<Page, Unread> {
+/// Reads a page. An error is a whole response, because the one about an expired token carries a new token.
+pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<Page, Response> {
     let namespace = Some(context.path.namespace.as_str()).filter(|namespace| !namespace.is_empty());
-    let token = Token::decode(&options.continue_token, namespace).map_err(Unread::Refused)?;
+    let token = Token::decode(&options.continue_token, namespace)?;
     let earlier = view_of(context, options, token.as_ref())?;
     let view = earlier.as_ref().unwrap_or(context.view);
     let after = token.as_ref().map(|token| (token.namespace.as_str(), token.name.as_str()));
@@ -66,7 +56,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
     // A field selector sees a custom object as the client does: converted, and with the current defaults.
     if context.custom.is_some() && options.fields.requirements.iter().any(|one| !one.field.starts_with("metadata.")) {
         presented = found.filter(|object| options.labels.matches(&object.metadata().labels)).cloned().collect();
-        context.present(&mut presented).map_err(Unread::Refused)?;
+        context.present(&mut presented)?;
         found = Box::new(presented.iter());
     }
     if !made_up.is_empty() {
@@ -85,7 +75,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         }
         objects.push(object.clone());
     }
-    context.present(&mut objects).map_err(Unread::Refused)?;
+    context.present(&mut objects)?;
     let mut meta = ListMeta { revision: view.revision(), ..ListMeta::default() };
     if more && let Some(last) = objects.last() {
         let (last_namespace, last_name) = (&*last.key().namespace, &*last.key().name);
@@ -100,7 +90,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
 }
 
 /// The earlier state that is asked for; `None` for the current one.
-fn view_of(context: &Context<'_>, options: &ListOptions, token: Option<&Token>) -> Result<Option<View>, Unread> {
+fn view_of(context: &Context<'_>, options: &ListOptions, token: Option<&Token>) -> Result<Option<View>, Response> {
     let revision = match (token, options.revision) {
         (Some(token), _) => token.revision,
         (None, Some(revision)) if exact(options) => Some(revision),
@@ -109,12 +99,12 @@ fn view_of(context: &Context<'_>, options: &ListOptions, token: Option<&Token>) 
     let Some(revision) = revision.filter(|revision| *revision != context.view.revision()) else { return Ok(None) };
     if revision > context.view.revision() {
         // Only a made-up token gets here.
-        return Err(Unread::Refused(error::too_large(revision.0, context.view.revision().0)));
+        return Err(error::too_large(revision.0, context.view.revision().0).into());
     }
     match context.view.at(revision) {
         Ok(view) => Ok(Some(view)),
-        Err(_) if token.is_some() => Err(Unread::Answer(Box::new(token::expired(&options.continue_token)))),
-        Err(expired) => Err(Unread::Refused(error::expired(&expired))),
+        Err(_) if token.is_some() => Err(token::expired(&options.continue_token)),
+        Err(expired) => Err(error::expired(&expired).into()),
     }
 }
 

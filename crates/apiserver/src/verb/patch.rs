@@ -4,7 +4,7 @@ mod pod_status;
 
 use std::borrow::Cow;
 
-use coracle_api::decode::{DecodeError, decode_value};
+use coracle_api::decode::{DecodeError, Strictness, decode_value};
 use coracle_api::schema::TypeId;
 use coracle_api::{Body, Reason, Request, Status, StatusDetails, patch as patches};
 use coracle_kinds::validation::field::field_cause;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::request::negotiate::media_type;
-use crate::request::options::{FieldValidation, WriteOptions};
+use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::verb::create::{check_name, value_of};
 use crate::verb::get::current;
@@ -63,7 +63,7 @@ pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     }
     let old = &current(context)?;
     if let Some(proposal) = pod_status::propose(context, kind, old, &options) {
-        return Ok(Step::Propose(Box::new(proposal)));
+        return Ok(Step::Propose(proposal));
     }
     let mut before = value_of(context, old);
     context.resource.from_stored(&mut before);
@@ -105,7 +105,7 @@ pub(crate) fn decoded(
     kind: Kind,
     patched: &Value,
     type_id: TypeId,
-    validation: FieldValidation,
+    validation: Strictness,
 ) -> Result<Value, Status> {
     let refuse = |why: &DecodeError| -> Result<Value, Status> {
         let shown = match kind {
@@ -115,7 +115,7 @@ pub(crate) fn decoded(
         let message = format!("Invalid value: {}: {why}", Value::from(shown));
         Err(Status::invalid("", "", "", vec![field_cause("FieldValueInvalid", "patch", message)]))
     };
-    match decode_value(context.registry.schema(), type_id, patched, validation.into()) {
+    match decode_value(context.registry.schema(), type_id, patched, validation) {
         Ok(decoded) => {
             context.warnings.extend(decoded.warnings);
             if type_id.is_custom() {

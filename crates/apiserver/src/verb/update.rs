@@ -5,13 +5,13 @@ use std::sync::Arc;
 use coracle_api::{Object, Status, apply};
 use coracle_kinds::validation::field::invalid_cause;
 use coracle_kinds::validation::meta;
-use coracle_store::{Precondition, Transaction, Write};
+use coracle_store::{Transaction, Write};
 use serde_json::Value;
 
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::custom::Custom;
-use crate::proposal::{Finish, Proposal, put};
+use crate::proposal::{Finish, Proposal, put, removal};
 use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::verb::create::{self, check_name, check_namespace, metadata_of, value_of};
@@ -106,16 +106,10 @@ pub(crate) fn propose_from(
         if options.dry_run {
             return Ok(Step::Respond(shown(context, &value, shape)));
         }
-        let transaction = Transaction {
-            preconditions: vec![Precondition::At(key.clone(), old.revision())],
-            writes: vec![Write::Delete { key: key.clone() }],
-            ..Transaction::default()
-        };
-        let finish = Finish::Removed(Box::new(value));
-        return Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })));
+        return Ok(Step::Propose(Proposal::of_change(old, removal(&key), Finish::Removed(Box::new(value)))));
     }
     let deferred_ops = admission::builtin::deferred_ops(context, &value, Some(&before))?;
-    let mut transaction = Transaction { deferred_ops, ..put(strategy, &key, value)? };
+    let transaction = Transaction { deferred_ops, ..put(strategy, &key, value)? };
     if options.dry_run {
         let mut value = create::tried(context, &key, &transaction)?;
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
@@ -129,9 +123,7 @@ pub(crate) fn propose_from(
     if transaction.deferred_ops.is_empty() && unchanged(&transaction, old) && is_as_stored() {
         return Ok(Step::Respond(context.presenter().shaped(200, old, shape)));
     }
-    transaction.preconditions.push(Precondition::At(key.clone(), old.revision()));
-    let finish = Finish::Written { code: 200, write: 0, shape };
-    Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name: false })))
+    Ok(Step::Propose(Proposal::of_change(old, transaction, Finish::Written { code: 200, shape })))
 }
 
 /// Checks the stated revision and uid, and restores the fields that a client cannot change. Every verb's update passes here.

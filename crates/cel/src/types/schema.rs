@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use coracle_api::json::texts;
 use serde_json::Value;
 
 use super::{Kind, ListOf, Type};
@@ -37,14 +38,14 @@ impl Type {
             ("string", Some("date")) => (Kind::Timestamp, 12, 12),
             ("string", Some("date-time")) => (Kind::Timestamp, 32, 21),
             ("string", _) => {
-                let longest = || texts(&schema["enum"]).map(|text| text.len() as u64).max();
+                let longest = || texts(schema, "enum").map(|text| text.len() as u64).max();
                 (Kind::String, bytes_max().or_else(longest).unwrap_or(CONTENT_MAX), 2)
             }
             ("array", _) => {
                 let item = Self::of_schema(&schema["items"], false)?;
                 let size_max = bound("maxItems").unwrap_or(CONTENT_MAX / (item.json_min + 1));
                 let keys = matches!(schema["x-kubernetes-list-type"].as_str(), Some("set" | "map"))
-                    .then(|| texts(&schema["x-kubernetes-list-map-keys"]).map(str::to_owned).collect());
+                    .then(|| texts(schema, "x-kubernetes-list-map-keys").map(str::to_owned).collect());
                 (Kind::List(Arc::new(ListOf { item, keys })), size_max, 2)
             }
             ("object", _) if schema["additionalProperties"].is_object() => {
@@ -66,10 +67,6 @@ impl Type {
     }
 }
 
-fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
-}
-
 fn object(schema: &Value, is_resource: bool) -> Type {
     let properties = schema["properties"].as_object().into_iter().flatten();
     let fields = properties.filter_map(|(name, property)| Some((name.as_str(), Type::of_schema(property, false)?)));
@@ -78,7 +75,7 @@ fn object(schema: &Value, is_resource: bool) -> Type {
         let metadata = with_strings(object.property("metadata").unwrap_or(Type::UNTYPED), ["name", "generateName"]);
         object = with_strings(&object, ["apiVersion", "kind"]).with_property("metadata", metadata);
     }
-    let mut required: Vec<&str> = texts(&schema["required"]).collect();
+    let mut required: Vec<&str> = texts(schema, "required").collect();
     required.sort_unstable();
     required.dedup();
     for name in required.into_iter().filter(|name| schema["properties"][name]["default"].is_null()) {

@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use coracle_api::json::items;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS};
 use coracle_api::{Fields, Object, ObjectKey, Status, UserInfo, storage};
 use coracle_store::View;
@@ -227,8 +228,8 @@ fn refers_to(pod: &Object, resource: &str, name: &str) -> bool {
     )]);
     let value = pod.fields(SPEC);
     let spec = &value["spec"];
-    let items = |value: &'_ Value, field: &str| value[field].as_array().cloned().unwrap_or_default();
-    let containers = ["containers", "initContainers", "ephemeralContainers"].map(|field| items(spec, field)).concat();
+    let mut containers =
+        ["containers", "initContainers", "ephemeralContainers"].into_iter().flat_map(|field| items(spec, field));
     let (volume, volume_name, key, from) = match resource {
         "secrets" => ("secret", "secretName", "secretKeyRef", "secretRef"),
         _ => ("configMap", "name", "configMapKeyRef", "configMapRef"),
@@ -242,6 +243,6 @@ fn refers_to(pod: &Object, resource: &str, name: &str) -> bool {
             || items(c, "envFrom").iter().any(|source| source[from]["name"] == name)
     };
     items(spec, "volumes").iter().any(in_volume)
-        || containers.iter().any(in_container)
+        || containers.any(in_container)
         || (resource == "secrets" && items(spec, "imagePullSecrets").iter().any(|secret| secret["name"] == name))
 }

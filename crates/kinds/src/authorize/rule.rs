@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use coracle_api::json::strings;
 use serde_json::{Value, json};
 
 use super::{Attributes, ResourceAttributes};
@@ -30,16 +31,12 @@ pub struct PolicyRule {
 impl PolicyRule {
     /// A rule out of a role's `rules`.
     pub fn of(value: &Value) -> Self {
-        let texts = |field: &str| {
-            let texts = value[field].as_array().into_iter().flatten();
-            texts.filter_map(Value::as_str).map(str::to_owned).collect()
-        };
         Self {
-            verbs: texts("verbs"),
-            api_groups: texts("apiGroups"),
-            resources: texts("resources"),
-            resource_names: texts("resourceNames"),
-            non_resource_urls: texts("nonResourceURLs"),
+            verbs: strings(value, "verbs"),
+            api_groups: strings(value, "apiGroups"),
+            resources: strings(value, "resources"),
+            resource_names: strings(value, "resourceNames"),
+            non_resource_urls: strings(value, "nonResourceURLs"),
         }
     }
 

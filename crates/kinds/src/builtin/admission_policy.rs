@@ -12,6 +12,7 @@ use coracle_api::{GroupResource, Status};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
+use crate::custom::validate::kind_error;
 use crate::rules::Check::{Code, Fields, Format, Nonnegative, Required, RequiredBecause, Unique};
 use crate::rules::{Cell, Column, FieldRule, Generation, Rules, default, field, one_of};
 use crate::strategy::{Strategy, StrategyContext};
@@ -100,7 +101,7 @@ fn policy(policies: GroupResource) -> Rules {
     rules.fields = vec![
         field("spec.failurePolicy", [one_of(&["Fail", "Ignore"])]),
         field("spec.paramKind.apiVersion", [Required, Code(check_api_version)]),
-        field("spec.paramKind.kind", [Required, Format(kind_name)]),
+        field("spec.paramKind.kind", [Required, Format(|kind| Vec::from_iter(kind_error(kind)))]),
         field("spec.matchConstraints", [Required, Fields(match_resources())]),
         field("spec.matchConstraints.resourceRules", [Required]),
     ];
@@ -171,15 +172,6 @@ fn check_api_version(value: &Value, path: &FieldPath, causes: &mut Causes) {
         if !errors.is_empty() {
             causes.invalid(path, part, errors.join(","));
         }
-    }
-}
-
-fn kind_name(kind: &str) -> Vec<String> {
-    let errors = dns_1035_label(&kind.to_lowercase());
-    if errors.is_empty() {
-        errors
-    } else {
-        vec![format!("may have mixed case, but should otherwise match: {}", errors.join(","))]
     }
 }
 

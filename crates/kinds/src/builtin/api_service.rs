@@ -1,14 +1,14 @@
 //! APIServices.
 
 use coracle_api::Status;
-use coracle_api::aggregation::{available, local_status};
-use coracle_api::json::{restore, set, text};
+use coracle_api::aggregation::local_status;
+use coracle_api::json::{condition, set, text};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
 use crate::rules::Check::{Code, Maximum, Minimum, Required};
 use crate::rules::{Cell, Rules, default, field, one_of};
-use crate::strategy::{Strategy, StrategyContext};
+use crate::strategy::{Strategy, StrategyContext, restore_metadata};
 use crate::table::{AGE, NAME, column};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::meta::Finalizers;
@@ -64,9 +64,7 @@ impl Strategy for ApiServiceStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if context.subresource == "status" {
-            for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
-                restore(&mut object["metadata"], &old["metadata"], field);
-            }
+            restore_metadata(object, old);
         }
         Ok(())
     }
@@ -112,7 +110,7 @@ fn service(object: &Value, _: Now) -> Value {
 }
 
 fn availability(object: &Value, _: Now) -> Value {
-    match (text(available(object), "status"), text(available(object), "reason")) {
+    match (text(condition(object, "Available"), "status"), text(condition(object, "Available"), "reason")) {
         ("", _) => "Unknown".into(),
         (status @ "True", _) | (status, "") => status.into(),
         (status, reason) => format!("{status} ({reason})").into(),

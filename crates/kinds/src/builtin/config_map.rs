@@ -1,6 +1,5 @@
 //! ConfigMaps.
 
-use coracle_api::Cause;
 use coracle_api::json::entries;
 use serde_json::Value;
 
@@ -30,10 +29,9 @@ pub(super) fn rules() -> Rules {
 }
 
 impl Strategy for ConfigMapStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         if let Some(old) = old {
-            check_immutable(object, old, &["data", "binaryData"], &mut causes);
+            check_immutable(object, old, &["data", "binaryData"], causes);
         }
         let mut size = 0;
         for (key, value) in entries(object, "data") {
@@ -52,7 +50,6 @@ impl Strategy for ConfigMapStrategy {
             // The sum belongs to no field, and Kubernetes prints the path without a name like this: `[]`.
             causes.too_long(&FieldPath::default().key(""), DATA_MAX);
         }
-        causes.into_vec()
     }
 }
 

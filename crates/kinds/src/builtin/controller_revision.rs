@@ -5,18 +5,15 @@ use coracle_base::Now;
 use serde_json::Value;
 
 use crate::rules::Check::{Code, Immutable, Nonnegative, OnCreate, RequiredBecause};
-use crate::rules::{Column, Row, Rules, field};
-use crate::strategy::Strategy;
+use crate::rules::{Cell, Column, Rules, field};
 use crate::validation::field::{Causes, FieldPath};
 use crate::{descriptions, table};
 
-#[derive(Debug)]
-struct ControllerRevisionStrategy;
-
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Controller", "string", "Controller of the object"),
-    table::column("Revision", "string", descriptions::REVISION),
+    table::column("Controller", "string", "Controller of the object").showing(Cell::Computed(controller)),
+    table::column("Revision", "string", descriptions::REVISION)
+        .showing(Cell::Computed(|object, _| table::number(&object["revision"]))),
     table::AGE,
 ];
 
@@ -36,24 +33,21 @@ pub(super) fn rules() -> Rules {
             ),
         ],
         columns: COLUMNS.to_vec(),
-        ..Rules::with(ControllerRevisionStrategy)
+        ..Rules::plain()
     }
 }
 
-impl Strategy for ControllerRevisionStrategy {
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let metadata = Metadata::of(object);
-        let controller = metadata.controller().map_or_else(
-            || "<none>".to_owned(),
-            |owner| {
-                let group = GroupVersion::parse(&owner.api_version).map(|gv| gv.group.into_owned()).unwrap_or_default();
-                let dot = if group.is_empty() { "" } else { "." };
-                format!("{}{dot}{group}/{}", owner.kind.to_lowercase(), owner.name)
-            },
-        );
-        let revision = table::number(&object["revision"]);
-        table::row([table::name(object), controller.into(), revision, table::age(object, now)])
-    }
+fn controller(object: &Value, _now: Now) -> Value {
+    let metadata = Metadata::of(object);
+    let controller = metadata.controller().map_or_else(
+        || "<none>".to_owned(),
+        |owner| {
+            let group = GroupVersion::parse(&owner.api_version).map(|gv| gv.group.into_owned()).unwrap_or_default();
+            let dot = if group.is_empty() { "" } else { "." };
+            format!("{}{dot}{group}/{}", owner.kind.to_lowercase(), owner.name)
+        },
+    );
+    controller.into()
 }
 
 #[cfg(test)]

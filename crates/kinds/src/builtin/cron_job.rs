@@ -8,7 +8,6 @@ use super::job;
 use super::pod::warnings;
 use crate::rules::Check::{Code, Fields, Format, MaxBytes, Nonnegative, Required};
 use crate::rules::{Cell, Generation, Rules, default, default_zero, field, one_of};
-use crate::strategy::Strategy;
 use crate::table;
 use crate::table::text_column;
 use crate::validation::field::{Causes, FieldPath};
@@ -56,17 +55,13 @@ pub(super) fn rules() -> Rules {
             table::wide("Selector", "The label query of the job template.")
                 .showing(Cell::FieldOr("spec.jobTemplate.spec.selector", "<none>")),
         ],
-        ..Rules::with(CronJobStrategy)
+        warnings: warn,
+        ..Rules::plain()
     }
 }
 
-#[derive(Debug)]
-struct CronJobStrategy;
-
-impl Strategy for CronJobStrategy {
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        warnings::of_owner_at(object, old, subresource, "spec.jobTemplate.spec.template.")
-    }
+fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
+    warnings::of_owner_at(object, old, subresource, "spec.jobTemplate.spec.template.")
 }
 
 fn name(name: &str) -> Vec<String> {

@@ -65,6 +65,7 @@ pub(super) fn driver() -> Rules {
             text_column("Modes", "The lifecycle modes of its volumes.", modes),
             AGE,
         ],
+        warnings: warn,
         ..Rules::with(DriverStrategy)
     }
 }
@@ -85,14 +86,14 @@ impl Strategy for DriverStrategy {
         }
         Ok(())
     }
+}
 
-    fn warnings(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
-        let spec = &object["spec"];
-        let exposes = !items(spec, "tokenRequests").is_empty() && spec["serviceAccountTokenInSecrets"].is_null();
-        let warning = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to prevent \
+fn warn(object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
+    let spec = &object["spec"];
+    let exposes = !items(spec, "tokenRequests").is_empty() && spec["serviceAccountTokenInSecrets"].is_null();
+    let warning = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to prevent \
                        possible logging of tokens in volume attributes";
-        Vec::from_iter((exposes && old.is_none_or(|old| old["spec"] != *spec)).then(|| warning.to_owned()))
-    }
+    Vec::from_iter((exposes && old.is_none_or(|old| old["spec"] != *spec)).then(|| warning.to_owned()))
 }
 
 fn check_driver(spec: &Value, path: &FieldPath, causes: &mut Causes) {

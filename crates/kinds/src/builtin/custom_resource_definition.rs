@@ -8,16 +8,16 @@ mod version;
 
 use std::collections::BTreeSet;
 
-use coracle_api::json::{default, default_zero, items, present_mut, restore, text};
+use coracle_api::json::{default, default_zero, include, items, object_mut, present_mut, text};
 use coracle_api::registry::Definition;
-use coracle_api::{Cause, Fields, Registry, Status};
+use coracle_api::{Fields, Registry, Status};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
 use crate::client_config::{check_client_config, default_client_config};
 use crate::custom::validate::kind_error;
 use crate::rules::{Generation, Rules};
-use crate::strategy::{Strategy, StrategyContext};
+use crate::strategy::{Strategy, StrategyContext, restore_metadata};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::{dns_1035_label, dns_subdomain};
@@ -38,6 +38,7 @@ pub(super) fn rules() -> Rules {
             "metadata",
             Fields::Only(&[("name", Fields::All), ("creationTimestamp", Fields::All)]),
         )]),
+        warnings: warn,
         ..Rules::with(DefinitionStrategy)
     }
 }
@@ -69,62 +70,54 @@ impl Strategy for DefinitionStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if context.subresource == "status" {
-            for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
-                restore(&mut object["metadata"], &old["metadata"], field);
-            }
+            restore_metadata(object, old);
         } else {
             record_storage_version(object);
         }
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
         if subresource == "status" {
-            check_names(&object["status"]["acceptedNames"], &FieldPath::new("status.acceptedNames"), &mut causes);
+            check_names(&object["status"]["acceptedNames"], &FieldPath::new("status.acceptedNames"), causes);
             for field in ["conditions", "storedVersions"] {
-                bounded(&object["status"], field, &FieldPath::new("status"), &mut causes);
+                bounded(&object["status"], field, &FieldPath::new("status"), causes);
             }
-            return causes.into_vec();
+            return;
         }
         let (name, spec) = (text(&object["metadata"], "name"), &object["spec"]);
         if old.is_none() && name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group")) {
             causes.invalid(&FieldPath::new("metadata.name"), name, r#"must be spec.names.plural+"."+spec.group"#);
         }
-        check_spec(spec, old.map_or(&Value::Null, |old| &old["spec"]), &mut causes);
+        check_spec(spec, old.map_or(&Value::Null, |old| &old["spec"]), causes);
         if let Some(old) = old {
-            check_immutable(object, old, &mut causes);
+            check_immutable(object, old, causes);
         }
-        check_stored_versions(object, &mut causes);
-        check_approval(object, &mut causes);
+        check_stored_versions(object, causes);
+        check_approval(object, causes);
         if spec["preserveUnknownFields"] == true {
             let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
             causes.invalid(&FieldPath::new("spec.preserveUnknownFields"), true, why);
         }
-        causes.into_vec()
     }
+}
 
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        /// Each warning is a header of the response.
-        const WARNINGS_MAX: usize = 16;
-        if subresource == "status" {
-            return Vec::new();
-        }
-        let known = old.map(|old| schema::unknown_formats(&old["spec"])).unwrap_or_default();
-        let formats = schema::unknown_formats(&object["spec"]);
-        formats
-            .difference(&known)
-            .take(WARNINGS_MAX)
-            .map(|name| format!("unrecognized format \"{name:.64}\""))
-            .collect()
+fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
+    /// Each warning is a header of the response.
+    const WARNINGS_MAX: usize = 16;
+    if subresource == "status" {
+        return Vec::new();
     }
+    let known = old.map(|old| schema::unknown_formats(&old["spec"])).unwrap_or_default();
+    let formats = schema::unknown_formats(&object["spec"]);
+    formats.difference(&known).take(WARNINGS_MAX).map(|name| format!("unrecognized format \"{name:.64}\"")).collect()
 }
 
 /// Marks a definition as terminating. Its finalizer holds it until the controller has deleted its objects.
 pub fn begin_deletion(object: &mut Value, now: Now) {
     let time = now.wall.rfc3339();
     object["metadata"]["deletionTimestamp"] = time.as_str().into();
-    include(&mut object["metadata"], "finalizers", Definition::FINALIZER.into());
+    include(&mut object["metadata"], "finalizers", Definition::FINALIZER);
     if let Some(conditions) = object["status"]["conditions"].as_array_mut() {
         conditions.retain(|condition| condition["type"] != "Terminating");
     }
@@ -132,19 +125,17 @@ pub fn begin_deletion(object: &mut Value, now: Now) {
         "type": "Terminating", "status": "True", "reason": "InstanceDeletionPending", "lastTransitionTime": time,
         "message": "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon",
     });
-    include(&mut object["status"], "conditions", condition);
-}
-
-fn include(parent: &mut Value, field: &str, item: Value) {
-    if !items(parent, field).contains(&item) {
-        parent[field] = items(parent, field).iter().cloned().chain([item]).collect();
+    if let Some(status) = object_mut(object, "status") {
+        include(status, "conditions", condition);
     }
 }
 
 fn record_storage_version(object: &mut Value) {
     let storage = items(&object["spec"], "versions").iter().find(|version| version["storage"] == true);
-    if let Some(name) = storage.map(|version| version["name"].clone()) {
-        include(&mut object["status"], "storedVersions", name);
+    if let Some(name) = storage.map(|version| version["name"].clone())
+        && let Some(status) = object_mut(object, "status")
+    {
+        include(status, "storedVersions", name);
     }
 }
 
@@ -245,7 +236,7 @@ fn check_immutable(object: &Value, old: &Value, causes: &mut Causes) {
     let established = conditions.any(|condition| condition["type"] == "Established" && condition["status"] == "True");
     let paths = ["spec.scope", "spec.names.kind", "spec.group", "spec.names.plural"];
     for path in &paths[if established { 0 } else { 2 }..] {
-        let [is, was] = [object, old].map(|one| path.split('.').fold(one, |value, name| &value[name]));
+        let [is, was] = [object, old].map(|one| coracle_api::json::at(one, path));
         causes.immutable(&FieldPath::new(path), is, was);
     }
 }

@@ -64,6 +64,7 @@ pub(super) fn rules() -> Rules {
             table::IMAGES,
             table::wide("Selector", "The label query over the set's pods.").showing(table::SELECTOR),
         ],
+        warnings: warn,
         ..Rules::with(DaemonSetStrategy)
     }
 }
@@ -93,13 +94,13 @@ impl Strategy for DaemonSetStrategy {
         set_template_generation(object, template_generation(old).saturating_add(has_changed.into()));
         Ok(())
     }
+}
 
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        if warnings::has_new_spec(object, old, subresource) {
-            warnings::of_template(&object["spec"]["template"], "spec.template.")
-        } else {
-            Vec::new()
-        }
+fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
+    if warnings::has_new_spec(object, old, subresource) {
+        warnings::of_template(&object["spec"]["template"], "spec.template.")
+    } else {
+        Vec::new()
     }
 }
 

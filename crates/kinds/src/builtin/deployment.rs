@@ -61,6 +61,7 @@ pub(super) fn rules() -> Rules {
         ],
         status_fields: vec![field("status", [Code(check_status), Change(check_collisions)])],
         columns: COLUMNS.to_vec(),
+        warnings: warnings::of_owner,
         ..Rules::with(DeploymentStrategy)
     }
 }
@@ -82,10 +83,6 @@ impl Strategy for DeploymentStrategy {
             restore(&mut object["metadata"], &old["metadata"], "labels");
         }
         Ok(())
-    }
-
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        warnings::of_owner(object, old, subresource)
     }
 }
 

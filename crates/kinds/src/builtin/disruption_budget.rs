@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::deployment::{check_count_or_percent, percent};
+use super::deployment::{check_at_most_all, check_count_or_percent};
 use crate::rules::Check::{Code, Nonnegative};
 use crate::rules::{Cell, Generation, Rules, field, one_of};
 use crate::table::{AGE, NAME, column, text_column};
@@ -61,7 +61,5 @@ fn check_one_bound(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_bound(bound: &Value, path: &FieldPath, causes: &mut Causes) {
     check_count_or_percent(bound, path, causes);
-    if percent(bound) > Some(100) {
-        causes.invalid(path, bound.clone(), "must not be greater than 100%");
-    }
+    check_at_most_all(bound, path, causes);
 }

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
+use coracle_api::Status;
 use coracle_api::json::{items, items_mut, set, text};
-use coracle_api::{Cause, Status};
 use coracle_base::Now;
 use serde_json::Value;
 
@@ -44,6 +44,7 @@ pub(super) fn rules() -> Rules {
         ],
         fields: vec![field("addressType", [Required, one_of(&ADDRESS_TYPES)])],
         columns: COLUMNS.to_vec(),
+        warnings: warn,
         ..Rules::with(EndpointSliceStrategy)
     }
 }
@@ -57,21 +58,14 @@ impl Strategy for EndpointSliceStrategy {
         Ok(())
     }
 
-    fn warnings(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
-        let is_old = text(object, "addressType") == "FQDN";
-        is_old.then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned()).into_iter().collect()
-    }
-
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
-        check_ports(items(object, "ports"), &FieldPath::new("ports"), &mut causes);
+    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+        check_ports(items(object, "ports"), &FieldPath::new("ports"), causes);
         if old.is_none_or(|old| old["endpoints"] != object["endpoints"]) {
-            check_endpoints(object, &FieldPath::new("endpoints"), &mut causes);
+            check_endpoints(object, &FieldPath::new("endpoints"), causes);
         }
         if let Some(old) = old {
             causes.immutable(&FieldPath::new("addressType"), &object["addressType"], &old["addressType"]);
         }
-        causes.into_vec()
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -92,6 +86,11 @@ impl Strategy for EndpointSliceStrategy {
     }
 }
 
+fn warn(object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
+    let is_old = text(object, "addressType") == "FQDN";
+    is_old.then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned()).into_iter().collect()
+}
+
 fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
     if ports.len() > PORTS_MAX {
         causes.too_many(path, ports.len(), PORTS_MAX);
@@ -99,19 +98,13 @@ fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
     }
     for (index, port) in ports.iter().enumerate() {
         let (at, name) = (path.index(index), text(port, "name"));
-        if !name.is_empty() {
-            causes.invalid_each(&at.child("name"), name, dns_label(name));
-        }
+        causes.text(port, &at, "name").unless_empty().format(dns_label);
         if ports[..index].iter().any(|other| text(other, "name") == name) {
             causes.duplicate(&at.child("name"), name);
         }
         let protocol = text(port, "protocol");
-        if !matches!(protocol, "SCTP" | "TCP" | "UDP") {
-            causes.not_supported(&at.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
-        }
-        if let Some(protocol) = port["appProtocol"].as_str() {
-            causes.invalid_each(&at.child("appProtocol"), protocol, qualified_name(protocol));
-        }
+        causes.supported(&at.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
+        causes.text(port, &at, "appProtocol").format(qualified_name);
     }
 }
 
@@ -132,9 +125,7 @@ fn check_endpoints(object: &Value, path: &FieldPath, causes: &mut Causes) {
         for (index, address) in addresses.iter().enumerate() {
             check_address(address, text(object, "addressType"), &at, index, causes);
         }
-        if let Some(node) = endpoint["nodeName"].as_str() {
-            causes.invalid_each(&path.child("nodeName"), node, dns_subdomain(node));
-        }
+        causes.text(endpoint, &path, "nodeName").format(dns_subdomain);
         for (list, name_of) in [("forZones", label_value as fn(&str) -> Vec<String>), ("forNodes", dns_subdomain)] {
             for (index, hint) in items(&endpoint["hints"], list).iter().enumerate() {
                 let name = text(hint, "name");
@@ -142,9 +133,7 @@ fn check_endpoints(object: &Value, path: &FieldPath, causes: &mut Causes) {
                 causes.invalid_each(&at, name, name_of(name));
             }
         }
-        if let Some(hostname) = endpoint["hostname"].as_str() {
-            causes.invalid_each(&path.child("hostname"), hostname, dns_label(hostname));
-        }
+        causes.text(endpoint, &path, "hostname").format(dns_label);
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use coracle_api::Cause;
 use coracle_api::json::{items, text};
 use coracle_base::Now;
 use serde_json::Value;
@@ -29,15 +28,13 @@ pub(super) fn rules() -> Rules {
 }
 
 impl Strategy for EndpointsStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         // Unchanged subsets are not validated again.
         if old.is_none_or(|old| old["subsets"] != object["subsets"]) {
             for (index, subset) in items(object, "subsets").iter().enumerate() {
-                check_subset(subset, &FieldPath::new("subsets").index(index), &mut causes);
+                check_subset(subset, &FieldPath::new("subsets").index(index), causes);
             }
         }
-        causes.into_vec()
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -74,8 +71,8 @@ fn check_subset(subset: &Value, path: &FieldPath, causes: &mut Causes) {
         causes.required(path, "must specify `addresses` or `notReadyAddresses`");
     }
     for list in lists {
-        for (index, address) in items(subset, list).iter().enumerate() {
-            check_address(address, &path.child(list).index(index), causes);
+        for (address, at) in path.items(subset, list) {
+            check_address(address, &at, causes);
         }
     }
     let ports = items(subset, "ports");
@@ -89,22 +86,15 @@ fn check_subset(subset: &Value, path: &FieldPath, causes: &mut Causes) {
         let number = port["port"].as_i64().unwrap_or(0);
         causes.invalid_each(&path.child("port"), number, port_number(number));
         causes.one_of(&path.child("protocol"), text(port, "protocol"), &["SCTP", "TCP", "UDP"]);
-        if let Some(protocol) = port["appProtocol"].as_str() {
-            causes.invalid_each(&path.child("appProtocol"), protocol, qualified_name(protocol));
-        }
+        causes.text(port, &path, "appProtocol").format(qualified_name);
     }
 }
 
 fn check_address(address: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("ip");
     check_ip(&address["ip"], &at, causes);
-    let hostname = text(address, "hostname");
-    if !hostname.is_empty() {
-        causes.invalid_each(&path.child("hostname"), hostname, dns_label(hostname));
-    }
-    if let Some(node) = address["nodeName"].as_str() {
-        causes.invalid_each(&path.child("nodeName"), node, dns_subdomain(node));
-    }
+    causes.text(address, path, "hostname").unless_empty().format(dns_label);
+    causes.text(address, path, "nodeName").format(dns_subdomain);
     check_endpoint_ip(text(address, "ip"), &at, causes);
 }
 

@@ -3,6 +3,7 @@
 //! The verbs `escalate` on the role and `bind` on the role that is bound lift that. Source: Kubernetes' policy-based storage of
 //! roles and bindings.
 
+use coracle_api::json::text;
 use coracle_api::resources::{CLUSTER_ROLES, ROLES};
 use coracle_api::{GroupResource, Status};
 use serde_json::Value;
@@ -119,10 +120,6 @@ fn same_but_for_collection(new: &Value, old: &Value) -> bool {
         object
     };
     without(new) == without(old)
-}
-
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or_default()
 }
 
 /// Whether `uncovered` would take too much memory or time: a rule stands for the product of its lists.

@@ -1,7 +1,7 @@
 //! Events.
 
+use coracle_api::Attributes;
 use coracle_api::json::text;
-use coracle_api::{Attributes, Cause};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
@@ -69,8 +69,7 @@ pub(super) fn rules(kind: EventStrategy) -> Rules {
 }
 
 impl Strategy for EventStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         let namespace = text(&object["metadata"], "namespace");
         let involved = text(&object["involvedObject"], "namespace");
         let path = FieldPath::new("involvedObject").child("namespace");
@@ -86,16 +85,15 @@ impl Strategy for EventStrategy {
             causes.invalid(&path, involved, "does not match event.namespace");
         }
         if timed {
-            check_new_style(object, &mut causes);
+            check_new_style(object, causes);
         }
         causes.invalid_each(&FieldPath::new("namespace"), namespace, dns_subdomain(namespace));
         if matches!(self, Self::Events) {
             match old {
-                None => check_created(object, &mut causes),
-                Some(old) => check_changed(object, old, &mut causes),
+                None => check_created(object, causes),
+                Some(old) => check_changed(object, old, causes),
             }
         }
-        causes.into_vec()
     }
 
     fn attributes(&self, object: &Value) -> Attributes {

@@ -1,6 +1,6 @@
 //! FlowSchemas and PriorityLevelConfigurations, as objects. The server does not queue requests by them.
 
-use coracle_api::json::{items, text};
+use coracle_api::json::{condition, items, text};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
@@ -91,8 +91,7 @@ pub(super) fn flow_schema() -> Rules {
 }
 
 fn dangling(schema: &Value, _now: Now) -> Value {
-    let found = items(&schema["status"], "conditions").iter().find(|one| one["type"] == "Dangling");
-    found.map_or("?", |one| text(one, "status")).into()
+    condition(schema, "Dangling")["status"].as_str().unwrap_or("?").into()
 }
 
 fn check_schema(schema: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -127,12 +126,7 @@ fn check_subject(subject: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_verbs(verbs: &Value, path: &FieldPath, causes: &mut Causes) {
-    if verbs
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .any(|verb| verb != "*" && !VERBS.contains(&verb))
+    if coracle_api::json::list(verbs).iter().filter_map(Value::as_str).any(|verb| verb != "*" && !VERBS.contains(&verb))
     {
         causes.not_supported(path, verbs.clone(), &VERBS);
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use coracle_api::Status;
 use coracle_api::ingress::{CLASS_ANNOTATION, Claim, Hosts, host_is_taken, wildcard_of};
 use coracle_api::json::{items, object_mut, set, text};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES};
-use coracle_api::{Cause, Status};
 use coracle_base::Now;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -24,8 +24,6 @@ struct IngressStrategy;
 
 /// The annotation of the class that Ingresses without one get.
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// How many hosts the table shows.
-const HOSTS_SHOWN: usize = 3;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
@@ -67,20 +65,18 @@ impl Strategy for IngressStrategy {
         if context.subresource.is_empty() { check_hosts(context, object, old) } else { Ok(()) }
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
         if subresource == "status" {
-            return causes.into_vec();
+            return;
         }
         let (spec, path) = (&object["spec"], FieldPath::new("spec"));
-        check_spec(spec, &path, &mut causes);
+        check_spec(spec, &path, causes);
         let annotation = &object["metadata"]["annotations"][CLASS_ANNOTATION];
         let class = &spec["ingressClassName"];
         if old.is_none() && annotation.is_string() && class.is_string() && annotation != class {
             let at = FieldPath::new("annotations").child(CLASS_ANNOTATION);
             causes.invalid(&at, annotation.clone(), "must match `ingressClassName` when both are specified");
         }
-        causes.into_vec()
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -135,11 +131,7 @@ fn hosts(spec: &Value) -> String {
             hosts.push(host);
         }
     }
-    match hosts.len() {
-        0 => "*".into(),
-        count if count > HOSTS_SHOWN => format!("{} + {} more...", hosts[..HOSTS_SHOWN].join(","), count - HOSTS_SHOWN),
-        _ => hosts.join(","),
-    }
+    table::with_more(&hosts, "*")
 }
 
 fn addresses(object: &Value) -> String {
@@ -159,19 +151,13 @@ fn check_spec(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for (index, rule) in rules.iter().enumerate() {
         check_rule(rule, &path.child("rules").index(index), causes);
     }
-    for (index, tls) in items(spec, "tls").iter().enumerate() {
-        let at = path.child("tls").index(index);
+    for (tls, at) in path.items(spec, "tls") {
         for (index, host) in items(tls, "hosts").iter().enumerate() {
             check_host(host.as_str().unwrap_or_default(), &at.child("hosts").index(index), causes);
         }
-        let secret = text(tls, "secretName");
-        if !secret.is_empty() {
-            causes.invalid_each(&at.child("secretName"), secret, dns_subdomain(secret));
-        }
+        causes.text(tls, &at, "secretName").unless_empty().format(dns_subdomain);
     }
-    if let Some(class) = spec["ingressClassName"].as_str() {
-        causes.invalid_each(&path.child("ingressClassName"), class, dns_subdomain(class));
-    }
+    causes.text(spec, path, "ingressClassName").format(dns_subdomain);
 }
 
 fn check_host(host: &str, path: &FieldPath, causes: &mut Causes) {
@@ -235,12 +221,8 @@ fn check_backend(backend: &Value, path: &FieldPath, causes: &mut Causes) {
         (false, false) => causes.invalid(path, "", "cannot set both resource and service backends"),
         (true, false) => check_reference(resource, &path.child("resource"), causes),
         (false, true) => {
-            let (name, at) = (text(service, "name"), path.child("service"));
-            if name.is_empty() {
-                causes.required(&at.child("name"), "");
-            } else {
-                causes.invalid_each(&at.child("name"), name, dns_label(name));
-            }
+            let at = path.child("service");
+            causes.text(service, &at, "name").required().format(dns_label);
             let (port, at) = (&service["port"], at.child("port"));
             match (text(port, "name"), port["number"].as_i64().unwrap_or(0)) {
                 ("", 0) => causes.required(path, "port name or number is required"),

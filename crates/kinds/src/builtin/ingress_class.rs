@@ -5,22 +5,20 @@ use coracle_base::Now;
 use serde_json::Value;
 
 use crate::rules::Check::{Code, Format, Immutable, MaxBytes, Required};
-use crate::rules::{Column, Generation, Row, Rules, field};
-use crate::strategy::Strategy;
+use crate::rules::{Cell, Column, Generation, Rules, field};
 use crate::table;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{dns_label, dns_subdomain, domain_prefixed_path, path_segment_name};
-
-#[derive(Debug)]
-struct IngressClassStrategy;
 
 /// How long the name of a controller may be.
 const CONTROLLER_MAX: usize = 250;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Controller", "string", "Controller that is responsible for handling this class"),
-    table::column("Parameters", "string", "A reference to a resource with additional parameters"),
+    table::column("Controller", "string", "Controller that is responsible for handling this class")
+        .showing(Cell::Field("spec.controller")),
+    table::column("Parameters", "string", "A reference to a resource with additional parameters")
+        .showing(Cell::Computed(parameters)),
     table::AGE,
 ];
 
@@ -32,37 +30,19 @@ pub(super) fn rules() -> Rules {
             field("spec.parameters", [Code(check_parameters)]),
         ],
         columns: COLUMNS.to_vec(),
-        ..Rules::with(IngressClassStrategy)
-    }
-}
-
-impl Strategy for IngressClassStrategy {
-    fn row(&self, object: &Value, now: Now) -> Row {
-        let (spec, parameters) = (&object["spec"], &object["spec"]["parameters"]);
-        let group = text(parameters, "apiGroup");
-        let kind = text(parameters, "kind").to_owned() + if group.is_empty() { "" } else { "." } + group;
-        let shown = if parameters.is_null() { "<none>".into() } else { format!("{kind}/{}", text(parameters, "name")) };
-        table::row([table::name(object), text(spec, "controller").into(), shown.into(), table::age(object, now)])
+        ..Rules::plain()
     }
 }
 
 /// Checks a reference to an object by its group, kind and name.
 pub(super) fn check_reference(reference: &Value, path: &FieldPath, causes: &mut Causes) {
-    if let Some(group) = reference["apiGroup"].as_str() {
-        causes.invalid_each(&path.child("apiGroup"), group, dns_subdomain(group));
-    }
+    causes.text(reference, path, "apiGroup").format(dns_subdomain);
     for field in ["kind", "name"] {
-        match text(reference, field) {
-            "" => causes.required(&path.child(field), ""),
-            name => causes.invalid_each(&path.child(field), name, path_segment_name(name)),
-        }
+        causes.text(reference, path, field).required().format(path_segment_name);
     }
 }
 
 fn check_parameters(parameters: &Value, path: &FieldPath, causes: &mut Causes) {
-    if parameters.is_null() {
-        return;
-    }
     check_reference(parameters, path, causes);
     let namespace = &parameters["namespace"];
     match parameters["scope"].as_str() {
@@ -72,13 +52,17 @@ fn check_parameters(parameters: &Value, path: &FieldPath, causes: &mut Causes) {
         Some("Namespace") if namespace.is_null() => {
             causes.required(&path.child("namespace"), "`parameters.scope` is set to 'Namespace'");
         }
-        Some("Namespace") => {
-            let name = namespace.as_str().unwrap_or_default();
-            causes.invalid_each(&path.child("namespace"), name, dns_label(name));
-        }
+        Some("Namespace") => causes.text(parameters, path, "namespace").format(dns_label),
         None | Some("Cluster") => {}
         Some(other) => causes.not_supported(&path.child("scope"), other, &["Cluster", "Namespace"]),
     }
+}
+
+fn parameters(class: &Value, _now: Now) -> Value {
+    let parameters = &class["spec"]["parameters"];
+    let group = text(parameters, "apiGroup");
+    let kind = text(parameters, "kind").to_owned() + if group.is_empty() { "" } else { "." } + group;
+    if parameters.is_null() { "<none>".into() } else { format!("{kind}/{}", text(parameters, "name")).into() }
 }
 
 #[cfg(test)]

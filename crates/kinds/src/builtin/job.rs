@@ -4,7 +4,7 @@ mod spec;
 mod status;
 
 use coracle_api::Status;
-use coracle_api::json::{items, object_mut, set};
+use coracle_api::json::{items, number, object_mut, set};
 use coracle_base::{Now, Timestamp, human_duration};
 use serde_json::{Value, json};
 
@@ -47,6 +47,7 @@ pub(super) fn rules() -> Rules {
             table::IMAGES,
             text_column("Selector", "The label query over the job's pods.", table::SELECTOR).wide(),
         ],
+        warnings: warnings::of_owner,
         ..Rules::with(JobStrategy)
     }
 }
@@ -88,19 +89,11 @@ impl Strategy for JobStrategy {
         inherit_labels(object, "metadata", "labels");
         Ok(())
     }
-
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        warnings::of_owner(object, old, subresource)
-    }
 }
 
 /// Whether the Job has a true condition of this type.
 fn holds(job: &Value, name: &str) -> bool {
     items(&job["status"], "conditions").iter().any(|one| one["type"] == name && one["status"] == "True")
-}
-
-fn number(value: &Value, name: &str) -> i64 {
-    value[name].as_i64().unwrap_or(0)
 }
 
 fn time(job: &Value, name: &str) -> Option<Timestamp> {

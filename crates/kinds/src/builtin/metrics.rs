@@ -1,51 +1,34 @@
 //! NodeMetrics and PodMetrics: their Tables. These kinds are neither written nor stored.
 
 use coracle_api::Quantity;
-use coracle_api::json::{items, text};
-use coracle_base::Now;
+use coracle_api::json::items;
 use serde_json::Value;
 
-use crate::rules::{Column, Row, Rules};
-use crate::strategy::Strategy;
-use crate::table;
-
-const COLUMNS: &[Column] = &[
-    table::NAME,
-    table::column("cpu", "string", "What it used of a processor over the window, in cores"),
-    table::column("memory", "string", "Bytes of memory that it has"),
-    table::column("Window", "string", "How long was measured"),
-];
-
-#[derive(Debug)]
-struct NodeMetricsStrategy;
+use crate::rules::{Cell, Rules};
+use crate::table::{NAME, text_column};
 
 pub(super) fn node_rules() -> Rules {
-    Rules { columns: COLUMNS.to_vec(), ..Rules::with(NodeMetricsStrategy) }
+    rules(Cell::Field("usage.cpu"), Cell::Field("usage.memory"))
 }
-
-impl Strategy for NodeMetricsStrategy {
-    fn row(&self, object: &Value, _now: Now) -> Row {
-        let usage = &object["usage"];
-        table::row([table::name(object), usage["cpu"].clone(), usage["memory"].clone(), text(object, "window").into()])
-    }
-}
-
-#[derive(Debug)]
-struct PodMetricsStrategy;
 
 pub(super) fn pod_rules() -> Rules {
-    Rules { columns: COLUMNS.to_vec(), ..Rules::with(PodMetricsStrategy) }
+    rules(
+        Cell::Computed(|pod, _| format!("{}m", total(pod, "cpu", Quantity::millis)).into()),
+        Cell::Computed(|pod, _| format!("{}Ki", total(pod, "memory", Quantity::units) >> 10).into()),
+    )
 }
 
-impl Strategy for PodMetricsStrategy {
-    fn row(&self, object: &Value, _now: Now) -> Row {
-        let amounts = |resource: &str| -> Vec<Quantity> {
-            let of = items(object, "containers").iter();
-            of.filter_map(|container| container["usage"][resource].as_str()?.parse().ok()).collect()
-        };
-        let cpu: i64 = amounts("cpu").into_iter().map(Quantity::millis).sum();
-        let memory: i64 = amounts("memory").into_iter().map(Quantity::units).sum();
-        let (cpu, memory) = (format!("{cpu}m"), format!("{}Ki", memory >> 10));
-        table::row([table::name(object), cpu.into(), memory.into(), text(object, "window").into()])
-    }
+fn rules(cpu: Cell, memory: Cell) -> Rules {
+    let columns = vec![
+        NAME,
+        text_column("cpu", "The average processor use over the window, in cores", cpu),
+        text_column("memory", "The memory use at the end of the window, in bytes", memory),
+        text_column("Window", "The duration of the measurement", Cell::Field("window")),
+    ];
+    Rules { columns, ..Rules::plain() }
+}
+
+fn total(pod: &Value, resource: &str, number: fn(Quantity) -> i64) -> i64 {
+    let amounts = items(pod, "containers").iter().filter_map(|one| one["usage"][resource].as_str()?.parse().ok());
+    amounts.map(number).sum()
 }

@@ -1,7 +1,7 @@
 //! Namespaces.
 
-use coracle_api::json::{default, items, object_mut, restore, set, text};
-use coracle_api::{Cause, Status, resources};
+use coracle_api::json::{default, include, items, object_mut, restore, set, text};
+use coracle_api::{Status, resources};
 use serde_json::{Value, json};
 
 use crate::rules::{Cell, Column, Rules, Selectable, selectable};
@@ -53,13 +53,7 @@ impl Strategy for NamespaceStrategy {
     fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         self.default(object);
         set(object, "status", json!({"phase": "Active"}));
-        if let Some(spec) = object_mut(object, "spec")
-            && !items(spec, "finalizers").iter().any(|finalizer| finalizer == KUBERNETES)
-        {
-            let mut finalizers = items(spec, "finalizers").to_vec();
-            finalizers.push(KUBERNETES.into());
-            set(spec, "finalizers", finalizers);
-        }
+        include(&mut object["spec"], "finalizers", KUBERNETES);
         Ok(())
     }
 
@@ -75,11 +69,10 @@ impl Strategy for NamespaceStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
         if subresource == "status" {
-            check_phase(object, &mut causes);
-            return causes.into_vec();
+            check_phase(object, causes);
+            return;
         }
         let path = FieldPath::new("spec").child("finalizers");
         for (index, finalizer) in items(&object["spec"], "finalizers").iter().enumerate() {
@@ -87,9 +80,8 @@ impl Strategy for NamespaceStrategy {
             let path = if old.is_some() && subresource == "finalize" { path.index(index) } else { path.clone() };
             let name = finalizer.as_str().unwrap_or_default();
             causes.invalid_each(&path, name, qualified_name(name));
-            check_known_finalizer(name, &path, &mut causes);
+            check_known_finalizer(name, &path, causes);
         }
-        causes.into_vec()
     }
 
     fn validate_delete(&self, _context: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {

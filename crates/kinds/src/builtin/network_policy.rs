@@ -1,6 +1,5 @@
 //! NetworkPolicies.
 
-use coracle_api::Cause;
 use coracle_api::json::{items, object_mut, text};
 use serde_json::{Value, json};
 
@@ -62,9 +61,8 @@ impl Strategy for NetworkPolicyStrategy {
         }
     }
 
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
+    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         let (spec, path) = (&object["spec"], FieldPath::new("spec"));
-        let mut causes = Causes::new();
         let (types, at) = (items(spec, "policyTypes"), path.child("policyTypes"));
         if types.len() > 2 {
             causes.invalid(&at, spec["policyTypes"].clone(), "may not specify more than two policyTypes");
@@ -75,14 +73,11 @@ impl Strategy for NetworkPolicyStrategy {
                 }
             }
         }
-        causes.into_vec()
     }
 }
 
 fn check_port(port: &Value, path: &FieldPath, causes: &mut Causes) {
-    if let Some(protocol) = port["protocol"].as_str().filter(|protocol| !matches!(*protocol, "TCP" | "UDP" | "SCTP")) {
-        causes.not_supported(&path.child("protocol"), protocol, &["TCP", "UDP", "SCTP"]);
-    }
+    causes.text(port, path, "protocol").one_of(&["TCP", "UDP", "SCTP"]);
     let (at, at_end, end) = (path.child("port"), path.child("endPort"), port["endPort"].as_i64());
     match (&port["port"], end) {
         (Value::Null, Some(end)) => causes.invalid(&at_end, end, "may not be specified when `port` is not specified"),

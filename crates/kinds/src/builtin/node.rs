@@ -2,9 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_api::json::{entries, items, object_mut, present_mut, restore, set, text};
+use coracle_api::json::{entries, items, object_mut, present_mut, push, restore, set, text};
 use coracle_api::typed::{Condition, Node};
-use coracle_api::{Cause, ObjectKey, Status, resources};
+use coracle_api::{ObjectKey, Status, resources};
 use coracle_base::Now;
 use coracle_store::{DeferredOp, Pool, Render, Want};
 use serde_json::{Value, json};
@@ -93,11 +93,12 @@ impl Strategy for NodeStrategy {
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         check_created_node(&context.request.user, text(&object["metadata"], "name"))?;
         let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
-        let mut taints = items(spec, "taints").to_vec();
-        if !taints.iter().any(|taint| text(taint, "key") == NOT_READY && text(taint, "effect") == "NoSchedule") {
-            taints.push(json!({"key": NOT_READY, "effect": "NoSchedule"}));
+        if !items(spec, "taints")
+            .iter()
+            .any(|taint| text(taint, "key") == NOT_READY && text(taint, "effect") == "NoSchedule")
+        {
+            push(spec, "taints", json!({"key": NOT_READY, "effect": "NoSchedule"}));
         }
-        set(spec, "taints", taints);
         mirror_pod_ranges(spec);
         Ok(())
     }
@@ -119,38 +120,31 @@ impl Strategy for NodeStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
         let (spec, status) = (&object["spec"], &object["status"]);
-        let (at_spec, mut causes) = (FieldPath::new("spec"), Causes::new());
+        let at_spec = FieldPath::new("spec");
         let taints = |causes: &mut Causes| {
             // Kubernetes reports taints as if they were metadata.
             check_taints(items(spec, "taints"), &FieldPath::new("metadata").child("taints"), causes);
         };
         if subresource != "status" {
-            taints(&mut causes);
-            check_resources(status, &mut causes);
-            check_pod_ranges(items(spec, "podCIDRs"), &at_spec.child("podCIDRs"), &mut causes);
+            taints(causes);
+            check_resources(status, causes);
+            check_pod_ranges(items(spec, "podCIDRs"), &at_spec.child("podCIDRs"), causes);
         }
         if let Some(old) = old {
-            check_resources(status, &mut causes);
+            check_resources(status, causes);
             let addresses = items(status, "addresses");
             for (index, address) in addresses.iter().enumerate().filter(|(i, a)| addresses[..*i].contains(a)) {
                 let at = FieldPath::new("status").child("addresses").index(index);
                 causes.duplicate(&at, shown("core.v1.NodeAddress", address));
             }
-            check_update(spec, &old["spec"], &at_spec, &mut causes);
-            taints(&mut causes);
+            check_update(spec, &old["spec"], &at_spec, causes);
+            taints(causes);
         }
-        causes.into_vec()
     }
 
-    fn deferred_ops(
-        &self,
-        context: &mut StrategyContext<'_>,
-        object: &Value,
-        old: Option<&Value>,
-        write: usize,
-    ) -> Vec<DeferredOp> {
+    fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
         let spec = &object["spec"];
         let given = items(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default();
         // A range that is not the cluster's to give is the user's own business, and so is one that is smaller than those it gives.
@@ -169,7 +163,7 @@ impl Strategy for NodeStrategy {
             pool: if is_apart { fake_ranges() } else { pod_ranges(context.ranges) },
             owner: owner.clone(),
             want,
-            write,
+            write: 0,
             pointers: pointers.clone(),
             render: Render::Ipv4Range(POD_RANGE_PREFIX),
             attribute: None,

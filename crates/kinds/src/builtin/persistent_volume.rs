@@ -1,13 +1,12 @@
 //! PersistentVolumes.
 
-use coracle_api::json::{entries, items, restore, set, text};
+use coracle_api::json::{entries, include, items, restore, set, text};
 use coracle_api::storage::{VOLUME_PROTECTION, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Attributes, Quantity, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
-use super::storage_class::protect;
 use crate::pod_defaults::round_list;
 use crate::rules::Check::{Change, Code, Fields, Format, OnUpdate, Required, RequiredBecause};
 use crate::rules::{Cell, Column, Rules, default, default_zero, field, one_of};
@@ -109,6 +108,7 @@ pub(super) fn rules() -> Rules {
             AGE,
             MODE,
         ],
+        warnings: warn,
         ..Rules::with(VolumeStrategy)
     }
 }
@@ -124,7 +124,7 @@ impl Strategy for VolumeStrategy {
     }
 
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        protect(object, VOLUME_PROTECTION);
+        include(&mut object["metadata"], "finalizers", VOLUME_PROTECTION);
         set(&mut object["status"], "lastPhaseTransitionTime", context.now.wall.rfc3339());
         Ok(())
     }
@@ -141,17 +141,17 @@ impl Strategy for VolumeStrategy {
         Ok(())
     }
 
-    fn warnings(&self, object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
-        let warning = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. \
-                       Instead, the recommended approach is to use dynamic provisioning.";
-        let recycles = subresource.is_empty() && object["spec"]["persistentVolumeReclaimPolicy"] == "Recycle";
-        Vec::from_iter(recycles.then(|| warning.to_owned()))
-    }
-
     fn attributes(&self, object: &Value) -> Attributes {
         let node = PersistentVolume(object).local_node().unwrap_or_default();
         Attributes::from([(attribute::CLAIM.into(), claim(object)), (attribute::NODE.into(), node.into())])
     }
+}
+
+fn warn(object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
+    let warning = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. \
+                       Instead, the recommended approach is to use dynamic provisioning.";
+    let recycles = subresource.is_empty() && object["spec"]["persistentVolumeReclaimPolicy"] == "Recycle";
+    Vec::from_iter(recycles.then(|| warning.to_owned()))
 }
 
 fn claim(volume: &Value) -> String {
@@ -186,10 +186,7 @@ fn check_capacity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     check_source(spec, &SOURCES, path, causes);
-    let driver = text(&spec["csi"], "driver");
-    if !driver.is_empty() {
-        causes.invalid_each(&path.child("csi.driver"), driver, driver_name(driver));
-    }
+    causes.text(&spec["csi"], &path.child("csi"), "driver").unless_empty().format(driver_name);
     check_no_backsteps(text(&spec["local"], "path"), &path.child("local.path"), causes);
     if spec["local"].is_object() && spec["nodeAffinity"].is_null() {
         causes.required(&path.child("nodeAffinity"), "Local volume requires node affinity");

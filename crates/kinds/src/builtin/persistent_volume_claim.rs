@@ -1,6 +1,6 @@
 //! PersistentVolumeClaims, with the admission that gives them the default class and guards their expansion.
 
-use coracle_api::json::{restore, set, text};
+use coracle_api::json::{include, restore, set, text};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
 use coracle_api::storage::{CLAIM_PROTECTION, attribute};
 use coracle_api::typed::PersistentVolumeClaim;
@@ -9,7 +9,6 @@ use coracle_base::Now;
 use serde_json::{Value, json};
 
 use super::persistent_volume::{ATTRIBUTES_CLASS, CLASS, MODE, STATUS, short_modes};
-use super::storage_class::protect;
 use crate::rules::Check::{Change, Code};
 use crate::rules::{Cell, Rules, default, default_zero, field};
 use crate::strategy::{Strategy, StrategyContext};
@@ -52,7 +51,7 @@ struct ClaimStrategy;
 
 impl Strategy for ClaimStrategy {
     fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        protect(object, CLAIM_PROTECTION);
+        include(&mut object["metadata"], "finalizers", CLAIM_PROTECTION);
         if storage::class_name(object).is_none() {
             set(
                 &mut object["spec"],

@@ -10,7 +10,7 @@ pub(crate) mod warnings;
 
 use coracle_api::json::{entries, items, object_mut, restore, set, text};
 use coracle_api::typed::Volume;
-use coracle_api::{Attributes, Cause, Status, storage};
+use coracle_api::{Attributes, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
@@ -54,6 +54,7 @@ pub(super) fn rules() -> Rules {
         selectable: SELECTABLE.iter().copied().map(selectable).collect(),
         row_fields: table::FIELDS,
         columns: table::COLUMNS.to_vec(),
+        warnings: warn,
         ..Rules::with(PodStrategy)
     }
 }
@@ -116,30 +117,29 @@ impl Strategy for PodStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
         let path = FieldPath::new("spec");
         let owner = Owner::Pod(text(&object["metadata"], "name"));
         let annotations = &object["metadata"]["annotations"];
         if old.is_none_or(|old| old["metadata"]["annotations"] != *annotations) {
-            pod_spec::check_own_annotations(annotations, &FieldPath::new("metadata").child("annotations"), &mut causes);
+            pod_spec::check_own_annotations(annotations, &FieldPath::new("metadata").child("annotations"), causes);
         }
         match (old, subresource) {
-            (Some(old), "status") => update::check_status(object, old, &mut causes),
+            (Some(old), "status") => update::check_status(object, old, causes),
             (Some(_), "binding") => {}
             (Some(old), _) => {
-                pod_spec::check(&object["spec"], owner, &path, &mut causes);
+                pod_spec::check(&object["spec"], owner, &path, causes);
                 match subresource {
-                    "" => update::check_spec(&object["spec"], &old["spec"], &path, &mut causes),
-                    "ephemeralcontainers" => update::check_ephemeral(&object["spec"], &old["spec"], &path, &mut causes),
-                    "resize" => resize::check(&object["spec"], &old["spec"], &path, &mut causes),
+                    "" => update::check_spec(&object["spec"], &old["spec"], &path, causes),
+                    "ephemeralcontainers" => update::check_ephemeral(&object["spec"], &old["spec"], &path, causes),
+                    "resize" => resize::check(&object["spec"], &old["spec"], &path, causes),
                     _ => {}
                 }
             }
             (None, _) => {
                 let spec = &object["spec"];
-                pod_spec::check(spec, owner, &path, &mut causes);
-                check_images(spec, &path, &mut causes);
+                pod_spec::check(spec, owner, &path, causes);
+                check_images(spec, &path, causes);
                 if !items(spec, "ephemeralContainers").is_empty() {
                     causes.forbidden(&path.child("ephemeralContainers"), "cannot be set on create");
                 }
@@ -149,12 +149,6 @@ impl Strategy for PodStrategy {
                 }
             }
         }
-        causes.into_vec()
-    }
-
-    fn warnings(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
-        // People seldom change pods; programs do all the time.
-        if old.is_none() { warnings::of_pod(object) } else { Vec::new() }
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
@@ -177,11 +171,16 @@ impl Strategy for PodStrategy {
     }
 }
 
+fn warn(object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
+    // People seldom change pods; programs do all the time.
+    if old.is_none() { warnings::of_pod(object) } else { Vec::new() }
+}
+
 /// The images of a pod's own containers and volumes; a template's may still be completed.
 fn check_images(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    for (index, volume) in items(spec, "volumes").iter().enumerate() {
+    for (volume, at) in path.items(spec, "volumes") {
         if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
-            causes.required(&path.child("volumes").index(index).children(&["image", "reference"]), "");
+            causes.required(&at.children(&["image", "reference"]), "");
         }
     }
     each_container(spec, path, |container, path| {

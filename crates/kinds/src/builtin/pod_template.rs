@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::pod::warnings;
 use crate::rules::Check::Code;
 use crate::rules::{Cell, Generation, Rules, field};
-use crate::strategy::Strategy;
 use crate::table;
 use crate::table::{NAME, text_column};
 use crate::validation::pod_spec::check_template;
@@ -25,16 +24,12 @@ pub(super) fn rules() -> Rules {
             text_column("Images", "Images referenced by each container in the template.", images),
             text_column("Pod Labels", "The labels for the pod template.", labels),
         ],
-        ..Rules::with(PodTemplateStrategy)
+        warnings: warn,
+        ..Rules::plain()
     }
 }
 
-#[derive(Debug)]
-struct PodTemplateStrategy;
-
-impl Strategy for PodTemplateStrategy {
-    fn warnings(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
-        let is_new = old.is_none_or(|old| old["template"] != object["template"]);
-        if is_new { warnings::of_template(&object["template"], "template.") } else { Vec::new() }
-    }
+fn warn(object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
+    let is_new = old.is_none_or(|old| old["template"] != object["template"]);
+    if is_new { warnings::of_template(&object["template"], "template.") } else { Vec::new() }
 }

@@ -6,13 +6,9 @@ use super::deployment::{check_counts, check_selector_and_template};
 use super::pod::warnings;
 use crate::rules::Check::{Code, ImmutableAs, Nonnegative};
 use crate::rules::{Cell, Column, Generation, Rules, default, field};
-use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::label::LABEL_SELECTOR;
 use crate::{descriptions, table};
-
-#[derive(Debug)]
-struct ReplicaSetStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
@@ -51,13 +47,8 @@ pub(super) fn rules() -> Rules {
         ],
         status_fields: vec![field("status", [Code(check_status)])],
         columns: COLUMNS.to_vec(),
-        ..Rules::with(ReplicaSetStrategy)
-    }
-}
-
-impl Strategy for ReplicaSetStrategy {
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        warnings::of_owner(object, old, subresource)
+        warnings: warnings::of_owner,
+        ..Rules::plain()
     }
 }
 

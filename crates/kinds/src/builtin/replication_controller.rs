@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use super::pod::warnings;
 use super::replica_set;
 use super::workload::{check_lasting, check_selects, inherit_labels};
 use crate::rules::Check::{Code, Nonnegative, Required};
@@ -39,10 +38,6 @@ impl Strategy for ReplicationControllerStrategy {
     fn default(&self, object: &mut Value) {
         inherit_labels(object, "spec", "selector");
         inherit_labels(object, "metadata", "labels");
-    }
-
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        warnings::of_owner(object, old, subresource)
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Source of the rules: `pkg/apis/rbac/validation` of Kubernetes.
 
+use coracle_api::Status;
 use coracle_api::json::items;
-use coracle_api::{Cause, Status};
 use serde_json::Value;
 
 use super::escalation;
@@ -35,10 +35,9 @@ impl Strategy for RoleStrategy {
         escalation::check_role(context, object, Some(old))
     }
 
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         for (index, rule) in items(object, "rules").iter().enumerate() {
-            self.check_rule(rule, &FieldPath::new("rules").index(index), &mut causes);
+            self.check_rule(rule, &FieldPath::new("rules").index(index), causes);
         }
         if let (Self::ClusterRole, Some(aggregation)) = (self, object["aggregationRule"].as_object()) {
             let path = FieldPath::new("aggregationRule").child("clusterRoleSelectors");
@@ -49,13 +48,12 @@ impl Strategy for RoleStrategy {
             }
             for (index, selector) in selectors.iter().enumerate() {
                 let before = causes.len();
-                check_selector(selector, &path.index(index), &mut causes);
+                check_selector(selector, &path.index(index), causes);
                 if causes.len() > before {
                     causes.invalid(&path.index(index), Value::Null, "invalid label selector.");
                 }
             }
         }
-        causes.into_vec()
     }
 }
 

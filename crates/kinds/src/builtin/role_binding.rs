@@ -4,7 +4,7 @@
 
 use coracle_api::json::{default_zero, items, items_mut, text};
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS};
-use coracle_api::{Cause, GroupResource, Status};
+use coracle_api::{GroupResource, Status};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
@@ -83,11 +83,10 @@ impl Strategy for RoleBindingStrategy {
         escalation::check_binding(context, &self.resource(), object, Some(old))
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
-        self.check_reference(&object["roleRef"], &mut causes);
+    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+        self.check_reference(&object["roleRef"], causes);
         for (index, subject) in items(object, "subjects").iter().enumerate() {
-            self.check_subject(subject, &FieldPath::new("subjects").index(index), &mut causes);
+            self.check_subject(subject, &FieldPath::new("subjects").index(index), causes);
         }
         if let Some(old) = old
             && object["roleRef"] != old["roleRef"]
@@ -96,7 +95,6 @@ impl Strategy for RoleBindingStrategy {
             let shown = json!({"APIGroup": part("apiGroup"), "Kind": part("kind"), "Name": part("name")});
             causes.invalid(&FieldPath::new("roleRef"), shown, "cannot change roleRef");
         }
-        causes.into_vec()
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -126,44 +124,27 @@ impl RoleBindingStrategy {
 
     fn check_reference(&self, reference: &Value, causes: &mut Causes) {
         let path = FieldPath::new("roleRef");
-        let [group, kind, name] = ["apiGroup", "kind", "name"].map(|field| text(reference, field));
-        if group != GROUP {
-            causes.not_supported(&path.child("apiGroup"), group, &[GROUP]);
-        }
+        causes.supported(&path.child("apiGroup"), text(reference, "apiGroup"), &[GROUP]);
         let kinds: &[&str] = match self {
             Self::RoleBinding => &["Role", "ClusterRole"],
             Self::ClusterRoleBinding => &["ClusterRole"],
         };
-        if !kinds.contains(&kind) {
-            causes.not_supported(&path.child("kind"), kind, kinds);
-        }
-        if name.is_empty() {
-            causes.required(&path.child("name"), "");
-        } else {
-            causes.invalid_each(&path.child("name"), name, NameRule::PathSegment.check(name, Prefix::No));
-        }
+        causes.supported(&path.child("kind"), text(reference, "kind"), kinds);
+        causes.text(reference, &path, "name").required().format(|name| NameRule::PathSegment.check(name, Prefix::No));
     }
 
     fn check_subject(&self, subject: &Value, path: &FieldPath, causes: &mut Causes) {
-        let [kind, name, group, namespace] =
-            ["kind", "name", "apiGroup", "namespace"].map(|field| text(subject, field));
-        if name.is_empty() {
-            causes.required(&path.child("name"), "");
-        }
+        let (kind, group) = (text(subject, "kind"), text(subject, "apiGroup"));
+        causes.text(subject, path, "name").required();
         match kind {
             "ServiceAccount" => {
-                if !name.is_empty() {
-                    causes.invalid_each(&path.child("name"), name, dns_subdomain(name));
-                }
-                if !group.is_empty() {
-                    causes.not_supported(&path.child("apiGroup"), group, &[""]);
-                }
-                if matches!(self, Self::ClusterRoleBinding) && namespace.is_empty() {
-                    causes.required(&path.child("namespace"), "");
+                causes.text(subject, path, "name").unless_empty().format(dns_subdomain);
+                causes.supported(&path.child("apiGroup"), group, &[""]);
+                if matches!(self, Self::ClusterRoleBinding) {
+                    causes.text(subject, path, "namespace").required();
                 }
             }
-            "User" | "Group" if group == GROUP => {}
-            "User" | "Group" => causes.not_supported(&path.child("apiGroup"), group, &[GROUP]),
+            "User" | "Group" => causes.supported(&path.child("apiGroup"), group, &[GROUP]),
             _ => causes.not_supported(&path.child("kind"), kind, &["ServiceAccount", "User", "Group"]),
         }
     }

@@ -1,6 +1,5 @@
 //! The bodies of subresources: Scale (`/scale`) and Binding (`/binding`).
 
-use coracle_api::Cause;
 use coracle_api::json::text;
 use serde_json::{Value, json};
 
@@ -34,17 +33,13 @@ pub(super) fn binding_rules() -> Rules {
 }
 
 impl Strategy for BindingStrategy {
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
+    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         let (target, path) = (&object["target"], FieldPath::new("target"));
-        let mut causes = Causes::new();
         let kind = text(target, "kind");
         if !matches!(kind, "" | "Node") {
             causes.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
         }
-        if text(target, "name").is_empty() {
-            causes.required(&path.child("name"), "");
-        }
-        causes.into_vec()
+        causes.text(target, &path, "name").required();
     }
 }
 

@@ -2,7 +2,6 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use coracle_api::Cause;
 use coracle_api::decode::json_object_fault;
 use coracle_api::json::{default_zero, entries, object_mut, text};
 use serde_json::Value;
@@ -34,6 +33,7 @@ pub(super) fn rules() -> Rules {
         fields: vec![field("type", [Immutable])],
         selectable: vec![selectable("type")],
         columns: COLUMNS.to_vec(),
+        warnings: warn,
         ..Rules::with(SecretStrategy)
     }
 }
@@ -51,10 +51,9 @@ impl Strategy for SecretStrategy {
         }
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
         if let Some(old) = old {
-            check_immutable(object, old, &["data"], &mut causes);
+            check_immutable(object, old, &["data"], causes);
         }
         let path = FieldPath::new("data");
         let mut size = 0;
@@ -65,14 +64,13 @@ impl Strategy for SecretStrategy {
         if size > DATA_MAX {
             causes.too_long(&path, DATA_MAX);
         }
-        check_type(object, &path, &mut causes);
-        causes.into_vec()
+        check_type(object, &path, causes);
     }
+}
 
-    fn warnings(&self, object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
-        let is_tls = text(object, "type") == "kubernetes.io/tls";
-        if is_tls { tls_warning(object).into_iter().collect() } else { Vec::new() }
-    }
+fn warn(object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
+    let is_tls = text(object, "type") == "kubernetes.io/tls";
+    if is_tls { tls_warning(object).into_iter().collect() } else { Vec::new() }
 }
 
 /// Secrets of a known type have keys that they need.

@@ -5,8 +5,8 @@ mod families;
 mod validation;
 mod warnings;
 
+use coracle_api::Status;
 use coracle_api::json::{default, default_zero, items, items_mut, object_mut, restore, set, text};
-use coracle_api::{Cause, Status};
 use coracle_base::Now;
 use coracle_store::DeferredOp;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 pub use self::allocation::ADDRESSES;
 use crate::rules::{Column, Row, Rules, selectable};
 use crate::strategy::{Strategy, StrategyContext};
-use crate::validation::field::same;
+use crate::validation::field::{Causes, same};
 use crate::validation::name::NameRule;
 use crate::{descriptions, table};
 
@@ -41,6 +41,7 @@ pub(super) fn rules() -> Rules {
         initial_status: Some(json!({"loadBalancer": {}})),
         selectable: vec![selectable("spec.clusterIP"), selectable("spec.type")],
         columns: COLUMNS.to_vec(),
+        warnings: warn,
         ..Rules::with(ServiceStrategy)
     }
 }
@@ -101,22 +102,14 @@ impl Strategy for ServiceStrategy {
         allocation::check(context, object, Some(old))
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        if subresource == "status" { Vec::new() } else { validation::check(object, old) }
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+        if subresource != "status" {
+            validation::check(object, old, causes);
+        }
     }
 
-    fn warnings(&self, object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
-        if subresource.is_empty() { warnings::of(object) } else { Vec::new() }
-    }
-
-    fn deferred_ops(
-        &self,
-        context: &mut StrategyContext<'_>,
-        object: &Value,
-        old: Option<&Value>,
-        write: usize,
-    ) -> Vec<DeferredOp> {
-        allocation::deferred_ops(context.ranges, object, old, write)
+    fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+        allocation::deferred_ops(context.ranges, object, old)
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
@@ -132,6 +125,10 @@ impl Strategy for ServiceStrategy {
             table::labels(spec, "selector").into(),
         ])
     }
+}
+
+fn warn(object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
+    if subresource.is_empty() { warnings::of(object) } else { Vec::new() }
 }
 
 fn needs_cluster_ip(spec: &Value) -> bool {

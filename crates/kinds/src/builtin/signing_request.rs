@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use coracle_api::Status;
 use coracle_api::json::{items, items_mut, restore, set, text};
 use coracle_api::resources::CERTIFICATE_SIGNING_REQUESTS;
-use coracle_api::{Cause, Status};
 use coracle_base::{Now, human_duration};
 use serde_json::{Value, json};
 
@@ -142,8 +142,7 @@ impl Strategy for SigningRequestStrategy {
             .map_err(|why| invalid(old, "status.certificate", "<certificate data>", &why))
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let mut causes = Causes::new();
+    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
         for name in DECISIONS {
             if subresource != "approval"
                 && has(&object["status"], name)
@@ -155,7 +154,6 @@ impl Strategy for SigningRequestStrategy {
                 );
             }
         }
-        causes.into_vec()
     }
 }
 

@@ -45,12 +45,16 @@ pub(super) fn rules() -> Rules {
             field("spec.replicas", [Nonnegative]),
             field("spec.minReadySeconds", [Nonnegative]),
             field("spec.ordinals.start", [Nonnegative]),
-            field("spec.serviceName", [Code(check_service_name)]),
+            field(
+                "spec",
+                [Code(|spec, path, causes| causes.text(spec, path, "serviceName").unless_empty().format(dns_label))],
+            ),
             field("spec.selector", [Required]),
             field("spec", [Code(check_pods), Change(check_change)]),
         ],
         status_fields: vec![field("status", [Code(check_status), Change(check_collisions)])],
         columns: vec![table::NAME, READY, table::AGE, table::CONTAINERS, table::IMAGES],
+        warnings: warnings::of_owner,
         ..Rules::with(StatefulSetStrategy)
     }
 }
@@ -79,10 +83,6 @@ impl Strategy for StatefulSetStrategy {
             set(rolling, "maxUnavailable", Value::Null);
         }
     }
-
-    fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        warnings::of_owner(object, old, subresource)
-    }
 }
 
 fn check_management(policy: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -105,12 +105,6 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
             shown("apps.v1.StatefulSetUpdateStrategy", strategy),
             "must be 'RollingUpdate' or 'OnDelete'",
         ),
-    }
-}
-
-fn check_service_name(name: &Value, path: &FieldPath, causes: &mut Causes) {
-    if let Some(name) = name.as_str().filter(|name| !name.is_empty()) {
-        causes.invalid_each(path, name, dns_label(name));
     }
 }
 

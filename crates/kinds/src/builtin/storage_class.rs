@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::Status;
-use coracle_api::json::{items, set, text};
+use coracle_api::json::{include, items, text};
 use coracle_base::Now;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::rules::Check::{Code, Fields, Format, Frozen, Immutable, Required, RequiredBecause, Unique, UniqueField};
 use crate::rules::{Cell, Rules, default, field, one_of};
@@ -109,16 +109,7 @@ struct Protected;
 
 impl Strategy for Protected {
     fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        protect(object, "kubernetes.io/vac-protection");
+        include(&mut object["metadata"], "finalizers", "kubernetes.io/vac-protection");
         Ok(())
     }
-}
-
-/// Adds the finalizer that keeps a new object while it is in use.
-pub(super) fn protect(object: &mut Value, finalizer: &str) {
-    let (mut finalizers, own) = (items(&object["metadata"], "finalizers").to_vec(), json!(finalizer));
-    if !finalizers.contains(&own) {
-        finalizers.push(own);
-    }
-    set(&mut object["metadata"], "finalizers", finalizers);
 }

@@ -1,7 +1,7 @@
 //! The fields of a custom object behind its `/scale` subresource.
 
 use coracle_api::json::{object_mut, text};
-use coracle_api::patch::go_print;
+use coracle_api::patch::{go_print, go_type};
 use coracle_api::{Cause, DEPTH_MAX, Status};
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ pub struct ScalePaths {
 }
 
 fn at<'a>(object: &'a Value, path: &str) -> &'a Value {
-    path.trim_start_matches('.').split('.').fold(object, |value, name| &value[name])
+    coracle_api::json::at(object, path.trim_start_matches('.'))
 }
 
 impl ScalePaths {
@@ -72,14 +72,7 @@ impl ScalePaths {
 }
 
 fn mistyped(path: &str, value: &Value, expected: &str, zero: &Value) -> Cause {
-    let found = match value {
-        Value::String(_) => "string",
-        Value::Bool(_) => "bool",
-        Value::Number(number) if number.is_f64() => "float64",
-        Value::Number(_) => "int64",
-        Value::Array(_) => "[]interface {}",
-        _ => "map[string]interface {}",
-    };
+    let found = go_type(value);
     let why = format!("{path} accessor error: {} is of the type {found}, expected {expected}", go_print(value));
     invalid_cause(path, zero, &why)
 }

@@ -1,9 +1,10 @@
 //! The columns of a Table, and the sources of their cells.
 
+use coracle_api::json;
 use coracle_base::Now;
 use serde_json::Value;
 
-use super::{Text, path};
+use super::Text;
 
 /// A column of a Table.
 #[derive(Clone, Debug)]
@@ -63,17 +64,17 @@ impl Column {
 
     pub(super) fn cell_of(&self, object: &Value, now: Now) -> Value {
         match self.cell {
-            Cell::Field(at) => match (path::value(object, at), &*self.kind) {
+            Cell::Field(at) => match (json::at(object, at), &*self.kind) {
                 (Value::Null, "string") => "".into(),
                 (Value::Null, "integer") => 0.into(),
                 (Value::Null, "boolean") => false.into(),
                 (value, _) => value.clone(),
             },
-            Cell::FieldOr(at, none) => match path::value(object, at) {
+            Cell::FieldOr(at, none) => match json::at(object, at) {
                 value if value.is_null() || value.as_str() == Some("") => none.into(),
                 value => value.clone(),
             },
-            Cell::Count(at) => path::value(object, at).as_array().map_or(0, Vec::len).into(),
+            Cell::Count(at) => json::at(object, at).as_array().map_or(0, Vec::len).into(),
             Cell::Computed(compute) => compute(object, now),
             Cell::Row => Value::Null,
         }

@@ -1,14 +1,9 @@
 //! The paths of rules: names parted by dots, where `[]` after a name stands for each item of the list.
 
-use coracle_api::json::{default, default_zero, items_mut, member, present_mut};
+use coracle_api::json::{default, default_zero, items_mut, present_mut};
 use serde_json::Value;
 
 use super::FieldDefault;
-
-/// The value at a path without lists; null where it is absent.
-pub(super) fn value<'a>(object: &'a Value, path: &str) -> &'a Value {
-    path.split('.').fold(object, member)
-}
 
 /// Applies a default at `path`, which is the rest of the default's own path.
 pub(super) fn fill(value: &mut Value, path: &str, with: &FieldDefault) {

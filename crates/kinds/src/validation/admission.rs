@@ -32,9 +32,7 @@ pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
         }
     }
     check_resources(rule, &path.child("resources"), causes);
-    if let Some(scope) = rule["scope"].as_str().filter(|scope| !SCOPES.contains(scope)) {
-        causes.not_supported(&path.child("scope"), scope, &SCOPES);
-    }
+    causes.text(rule, path, "scope").one_of(&SCOPES);
 }
 
 /// A wildcard may not overlap the entries behind it.

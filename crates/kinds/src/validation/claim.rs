@@ -42,14 +42,9 @@ pub(crate) fn check(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     check_access_modes(&spec["accessModes"], &at, causes);
     check_storage(&spec["resources"]["requests"]["storage"], &path.child("resources").key("storage"), causes);
     for field in ["storageClassName", "volumeAttributesClassName"] {
-        let name = text(spec, field);
-        if !name.is_empty() {
-            causes.invalid_each(&path.child(field), name, dns_subdomain(name));
-        }
+        causes.text(spec, path, field).unless_empty().format(dns_subdomain);
     }
-    if let Some(mode) = spec["volumeMode"].as_str().filter(|mode| !matches!(*mode, "Block" | "Filesystem")) {
-        causes.not_supported(&path.child("volumeMode"), mode, &["Block", "Filesystem"]);
-    }
+    causes.text(spec, path, "volumeMode").one_of(&["Block", "Filesystem"]);
     check_sources(spec, path, causes);
 }
 
@@ -83,21 +78,15 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         if source.is_null() {
             continue;
         }
-        for field in ["name", "kind"].into_iter().filter(|field| text(source, field).is_empty()) {
-            causes.required(&path.child(field), "");
-        }
+        causes.text(source, &path, "name").required();
+        causes.text(source, &path, "kind").required();
         let (group, kind) = (text(source, "apiGroup"), text(source, "kind"));
         if group.is_empty() && kind != "PersistentVolumeClaim" {
             let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
             causes.invalid(&path, kind, why);
         }
-        if !group.is_empty() {
-            causes.invalid_each(&path.child("apiGroup"), group, dns_subdomain(group));
-        }
-        let namespace = text(source, "namespace");
-        if !namespace.is_empty() {
-            causes.invalid_each(&path.child("namespace"), namespace, dns_label(namespace));
-        }
+        causes.text(source, &path, "apiGroup").unless_empty().format(dns_subdomain);
+        causes.text(source, &path, "namespace").unless_empty().format(dns_label);
     }
     let (old, new) = (&spec["dataSource"], &spec["dataSourceRef"]);
     if old.is_null() || new.is_null() {

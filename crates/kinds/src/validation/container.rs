@@ -6,7 +6,7 @@ use coracle_api::json::{items, text};
 use coracle_api::typed::Container;
 use serde_json::Value;
 
-use super::field::{Causes, FieldPath};
+use super::field::{Causes, FieldPath, same};
 use super::name::{NameRule, Prefix, config_key, dns_label, dns_subdomain, env_name, port_name, port_number};
 use super::probe::{Kind, check_lifecycle, check_probe};
 use super::volume::{check_descending_path, check_field_ref, check_resource_ref};
@@ -108,28 +108,15 @@ pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes:
         if !target.is_empty() && !others().any(|other| text(other, "name") == target) {
             causes.not_found(&at.child("targetContainerName"), target);
         }
-        let is_set = |field: &&str| match &container[*field] {
-            Value::Null => false,
-            Value::Array(items) => !items.is_empty(),
-            Value::Object(fields) => !fields.is_empty(),
-            _ => true,
-        };
-        for field in NOT_THEIRS.iter().filter(|field| is_set(field)) {
+        for field in NOT_THEIRS.into_iter().filter(|field| !same(&container[field], &Value::Null)) {
             causes.forbidden(&at.child(field), "cannot be set for an Ephemeral Container");
         }
     }
 }
 
 fn check_common(container: &Value, pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
-    let (name, at) = (text(container, "name"), path.child("name"));
-    if name.is_empty() {
-        causes.required(&at, "");
-    } else {
-        causes.invalid_each(&at, name, dns_label(name));
-    }
-    if text(container, "image").is_empty() {
-        causes.required(&path.child("image"), "");
-    }
+    causes.text(container, path, "name").required().format(dns_label);
+    causes.text(container, path, "image").required();
     let policy = text(container, "terminationMessagePolicy");
     causes.one_of(&path.child("terminationMessagePolicy"), policy, &["File", "FallbackToLogsOnError"]);
     check_ports(items(container, "ports"), &path.child("ports"), causes);
@@ -240,12 +227,7 @@ fn check_host_ports(containers: &[Value], path: &FieldPath, causes: &mut Causes)
 fn check_env(variables: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, variable) in variables.iter().enumerate() {
         let path = path.index(index);
-        let (name, at) = (text(variable, "name"), path.child("name"));
-        if name.is_empty() {
-            causes.required(&at, "");
-        } else {
-            causes.invalid_each(&at, name, env_name(name));
-        }
+        causes.text(variable, &path, "name").required().format(env_name);
         if !variable["valueFrom"].is_null() {
             check_value_from(variable, &path.child("valueFrom"), causes);
         }
@@ -289,30 +271,22 @@ fn check_value_from(variable: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_key_ref(reference: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (name, key) = (text(reference, "name"), text(reference, "key"));
+    let name = text(reference, "name");
     causes.invalid_each(&path.child("name"), name, dns_subdomain(name));
-    if key.is_empty() {
-        causes.required(&path.child("key"), "");
-    } else {
-        causes.invalid_each(&path.child("key"), key, config_key(key));
-    }
+    causes.text(reference, path, "key").required().format(config_key);
 }
 
 fn check_env_from(sources: &[Value], list: &FieldPath, causes: &mut Causes) {
     for (index, source) in sources.iter().enumerate() {
         let path = list.index(index);
-        let prefix = text(source, "prefix");
-        if !prefix.is_empty() {
-            causes.invalid_each(&path.child("prefix"), prefix, env_name(prefix));
-        }
+        causes.text(source, &path, "prefix").unless_empty().format(env_name);
         let given: Vec<&str> = ["configMapRef", "secretRef"].into_iter().filter(|f| !source[*f].is_null()).collect();
         for field in &given {
-            let (name, at) = (text(&source[*field], "name"), path.child(field).child("name"));
-            if name.is_empty() {
-                causes.required(&at, "");
-            } else {
-                causes.invalid_each(&at, name, NameRule::Subdomain.check(name, Prefix::Yes));
-            }
+            let at = path.child(field);
+            causes
+                .text(&source[*field], &at, "name")
+                .required()
+                .format(|name| NameRule::Subdomain.check(name, Prefix::Yes));
         }
         match given.len() {
             0 => causes.invalid(list, "", "must specify one of: `configMapRef` or `secretRef`"),
@@ -327,15 +301,11 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
     for (index, mount) in items(container, "volumeMounts").iter().enumerate() {
         let path = list.index(index);
         let (name, target) = (text(mount, "name"), text(mount, "mountPath"));
-        if name.is_empty() {
-            causes.required(&path.child("name"), "");
-        }
+        causes.text(mount, &path, "name").required();
         if !pod.volumes.contains(name) {
             causes.not_found(&path.child("name"), name);
         }
-        if target.is_empty() {
-            causes.required(&path.child("mountPath"), "");
-        }
+        causes.text(mount, &path, "mountPath").required();
         if !targets.insert(target) {
             causes.invalid(&path.child("mountPath"), target, "must be unique");
         }
@@ -354,9 +324,7 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
 
 fn check_propagation(mode: &str, container: &Value, path: &FieldPath, causes: &mut Causes) {
     const MODES: [&str; 3] = ["Bidirectional", "HostToContainer", "None"];
-    if !MODES.contains(&mode) {
-        causes.not_supported(path, mode, &MODES);
-    }
+    causes.supported(path, mode, &MODES);
     if mode == "Bidirectional" && container["securityContext"]["privileged"] != true {
         causes.forbidden(path, "Bidirectional mount propagation is available only to privileged containers");
     }

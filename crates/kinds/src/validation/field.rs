@@ -2,9 +2,11 @@
 //!
 //! Source of the texts: `k8s.io/apimachinery/pkg/util/validation/field`.
 
-use std::fmt::{self, Display};
+use std::fmt;
+use std::fmt::Display;
 
 use coracle_api::Cause;
+use coracle_api::json::{items, member};
 use serde_json::Value;
 
 /// How many bytes of a path need no allocation. Validation builds a path for every field, and prints few of them.
@@ -54,6 +56,11 @@ impl FieldPath {
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
         self.with(["[", key, "]"])
+    }
+
+    /// The items of a list field of `parent`, which lies at this path, each with its own path.
+    pub(crate) fn items<'a>(&self, parent: &'a Value, list: &str) -> impl Iterator<Item = (&'a Value, Self)> {
+        items(parent, list).iter().enumerate().map(move |(index, item)| (item, self.child(list).index(index)))
     }
 
     /// Whether this is the root, before any field.
@@ -218,7 +225,19 @@ impl Causes {
     pub fn one_of(&mut self, path: &FieldPath, value: &str, supported: &[&str]) {
         if value.is_empty() {
             self.required(path, "");
-        } else if !supported.contains(&value) {
+        } else {
+            self.supported(path, value, supported);
+        }
+    }
+
+    /// Begins the checks of a text field of `parent`, which lies at `path`.
+    pub(crate) fn text<'a>(&'a mut self, parent: &'a Value, path: &'a FieldPath, field: &'a str) -> TextCheck<'a> {
+        TextCheck { causes: self, path, field, text: member(parent, field).as_str() }
+    }
+
+    /// `Unsupported value` for a text outside a set, also for an empty one.
+    pub(crate) fn supported(&mut self, path: &FieldPath, value: &str, supported: &[&str]) {
+        if !supported.contains(&value) {
             self.not_supported(path, value, supported);
         }
     }
@@ -261,6 +280,44 @@ impl Causes {
             message.push_str(why);
         }
         self.add(Cause { reason: reason.to_owned(), message, field: path.to_string() });
+    }
+}
+
+/// The checks of one text field. An absent field passes all of them but [`Self::required`].
+#[derive(Debug)]
+pub(crate) struct TextCheck<'a> {
+    causes: &'a mut Causes,
+    path: &'a FieldPath,
+    field: &'a str,
+    text: Option<&'a str>,
+}
+
+impl TextCheck<'_> {
+    /// `Required value` for an absent or empty text, which no later check reports again.
+    pub(crate) fn required(self) -> Self {
+        if self.text.is_none_or(str::is_empty) {
+            self.causes.required(&self.path.child(self.field), "");
+        }
+        self.unless_empty()
+    }
+
+    /// An empty text counts as absent, as in a Go field that is no pointer.
+    pub(crate) fn unless_empty(self) -> Self {
+        Self { text: self.text.filter(|text| !text.is_empty()), ..self }
+    }
+
+    /// One `Invalid value` for each error that `rule` finds.
+    pub(crate) fn format(self, rule: fn(&str) -> Vec<String>) {
+        if let Some(text) = self.text {
+            self.causes.invalid_each(&self.path.child(self.field), text, rule(text));
+        }
+    }
+
+    /// `Unsupported value` for a text outside a set.
+    pub(crate) fn one_of(self, supported: &[&str]) {
+        if let Some(text) = self.text {
+            self.causes.supported(&self.path.child(self.field), text, supported);
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Labels and label selectors.
 
+use coracle_api::json::{items, text};
 use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
@@ -20,14 +21,15 @@ pub fn check_labels(labels: &Value, path: &FieldPath, causes: &mut Causes) {
 /// Checks a `metav1.LabelSelector`.
 pub(crate) fn check_selector(selector: &Value, path: &FieldPath, causes: &mut Causes) {
     check_labels(&selector["matchLabels"], &path.child("matchLabels"), causes);
-    for (index, expression) in selector["matchExpressions"].as_array().into_iter().flatten().enumerate() {
-        check_requirement(expression, &path.child("matchExpressions").index(index), causes);
+    for (expression, path) in path.items(selector, "matchExpressions") {
+        check_requirement(expression, &[], &path, causes);
     }
 }
 
-fn check_requirement(requirement: &Value, path: &FieldPath, causes: &mut Causes) {
-    let operator = requirement["operator"].as_str().unwrap_or_default();
-    let values = requirement["values"].as_array().map_or(&[][..], Vec::as_slice);
+/// Checks one of `matchExpressions`. `comparisons` are the further operators of a node selector.
+pub(super) fn check_requirement(requirement: &Value, comparisons: &[&str], path: &FieldPath, causes: &mut Causes) {
+    let (key, operator, values) =
+        (text(requirement, "key"), text(requirement, "operator"), items(requirement, "values"));
     match operator {
         "In" | "NotIn" if values.is_empty() => {
             causes.required(&path.child("values"), "must be specified when `operator` is 'In' or 'NotIn'");
@@ -37,9 +39,12 @@ fn check_requirement(requirement: &Value, path: &FieldPath, causes: &mut Causes)
             causes.forbidden(&path.child("values"), why);
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
+        _ if comparisons.contains(&operator) && values.len() == 1 => {}
+        _ if comparisons.contains(&operator) => {
+            causes.required(&path.child("values"), "must be specified single value when `operator` is 'Lt' or 'Gt'");
+        }
         _ => causes.invalid(&path.child("operator"), operator, "not a valid selector operator"),
     }
-    let key = requirement["key"].as_str().unwrap_or_default();
     causes.invalid_each(&path.child("key"), key, qualified_name(key));
     for (index, value) in values.iter().enumerate() {
         let value = value.as_str().unwrap_or_default();

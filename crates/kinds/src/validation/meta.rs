@@ -59,12 +59,7 @@ pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Final
         Scope::Cluster => {}
     }
     causes.nonnegative(&path.child("generation"), &meta["generation"]);
-    label::check_labels(&meta["labels"], &path.child("labels"), &mut causes);
-    check_annotations(&meta["annotations"], &path.child("annotations"), &mut causes);
-    check_owner_references(&meta["ownerReferences"], &path.child("ownerReferences"), &mut causes);
-    check_finalizers(&meta["finalizers"], finalizers, &path.child("finalizers"), &mut causes);
-    check_managed_fields(&meta["managedFields"], &path.child("managedFields"), &mut causes);
-    causes.into_vec()
+    check_mutable(meta, finalizers, &path, causes)
 }
 
 /// Validates the metadata of an update. An absent `resourceVersion` is the caller's to judge.
@@ -80,6 +75,11 @@ pub fn check_update(new: &Value, old: &Value, finalizers: Finalizers) -> Vec<Cau
     for field in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
         causes.immutable(&path.child(field), &meta[field], &was[field]);
     }
+    check_mutable(meta, finalizers, &path, causes)
+}
+
+/// Checks the fields that an update may change, and returns all causes.
+fn check_mutable(meta: &Value, finalizers: Finalizers, path: &FieldPath, mut causes: Causes) -> Vec<Cause> {
     label::check_labels(&meta["labels"], &path.child("labels"), &mut causes);
     check_annotations(&meta["annotations"], &path.child("annotations"), &mut causes);
     check_owner_references(&meta["ownerReferences"], &path.child("ownerReferences"), &mut causes);

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
 use super::go_value::shown;
-use super::label::{check_labels, check_selector};
+use super::label::{check_requirement, check_selector};
 use super::name::{dns_label, label_value, qualified_name};
 use super::system::check_sysctls;
 use super::volume::check_descending_path;
@@ -20,14 +20,11 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
         let path = path.index(index);
         let (key, operator) = (text(toleration, "key"), text(toleration, "operator"));
         let (value, effect) = (text(toleration, "value"), text(toleration, "effect"));
-        if key.is_empty() {
-            if operator != "Exists" {
-                let why = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
-                causes.invalid(&path.child("operator"), operator, why);
-            }
-        } else {
-            causes.invalid_each(&path.child("key"), key, qualified_name(key));
+        if key.is_empty() && operator != "Exists" {
+            let why = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
+            causes.invalid(&path.child("operator"), operator, why);
         }
+        causes.text(toleration, &path, "key").unless_empty().format(qualified_name);
         if !toleration["tolerationSeconds"].is_null() && effect != "NoExecute" {
             let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
             causes.invalid(&path.child("effect"), effect, why);
@@ -47,9 +44,7 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
             "Lt" | "Gt" => causes.not_supported(&path.child("operator"), operator, &["Equal", "Exists", "Lt", "Gt"]),
             _ => causes.not_supported(&path.child("operator"), operator, &["Equal", "Exists"]),
         }
-        if !effect.is_empty() {
-            check_effect(effect, &path.child("effect"), causes);
-        }
+        causes.text(toleration, &path, "effect").unless_empty().one_of(&EFFECTS);
     }
 }
 
@@ -64,21 +59,11 @@ pub(crate) fn check_taints(taints: &[Value], path: &FieldPath, causes: &mut Caus
         if !wrong.is_empty() {
             causes.invalid(&path.child("value"), value, wrong.join(";"));
         }
-        if effect.is_empty() {
-            causes.required(&path.child("effect"), "");
-        } else {
-            check_effect(effect, &path.child("effect"), causes);
-        }
+        causes.one_of(&path.child("effect"), effect, &EFFECTS);
         if !seen.insert((effect, key)) {
             let why = "taints must be unique by key and effect pair";
             causes.duplicate_because(&path, shown("core.v1.Taint", taint), why);
         }
-    }
-}
-
-fn check_effect(effect: &str, path: &FieldPath, causes: &mut Causes) {
-    if !EFFECTS.contains(&effect) {
-        causes.not_supported(path, effect, &EFFECTS);
     }
 }
 
@@ -90,8 +75,7 @@ pub(crate) fn check_affinity(affinity: &Value, path: &FieldPath, causes: &mut Ca
     if !node[REQUIRED].is_null() {
         check_node_selector(&node[REQUIRED], &at.child(REQUIRED), causes);
     }
-    for (index, term) in items(node, PREFERRED).iter().enumerate() {
-        let at = at.child(PREFERRED).index(index);
+    for (term, at) in at.items(node, PREFERRED) {
         check_weight(term, &at, causes);
         check_node_term(&term["preference"], &at.child("preference"), causes);
     }
@@ -100,8 +84,7 @@ pub(crate) fn check_affinity(affinity: &Value, path: &FieldPath, causes: &mut Ca
         for (index, term) in items(&affinity[kind], REQUIRED).iter().enumerate() {
             check_pod_term(term, &at.child(REQUIRED).index(index), causes);
         }
-        for (index, term) in items(&affinity[kind], PREFERRED).iter().enumerate() {
-            let at = at.child(PREFERRED).index(index);
+        for (term, at) in at.items(&affinity[kind], PREFERRED) {
             check_weight(term, &at, causes);
             check_pod_term(&term["podAffinityTerm"], &at.child("podAffinityTerm"), causes);
         }
@@ -126,11 +109,10 @@ pub(crate) fn check_node_selector(selector: &Value, path: &FieldPath, causes: &m
 }
 
 fn check_node_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
-    for (index, requirement) in items(term, "matchExpressions").iter().enumerate() {
-        check_node_requirement(requirement, &path.child("matchExpressions").index(index), causes);
+    for (requirement, at) in path.items(term, "matchExpressions") {
+        check_requirement(requirement, &["Gt", "Lt"], &at, causes);
     }
-    for (index, requirement) in items(term, "matchFields").iter().enumerate() {
-        let path = path.child("matchFields").index(index);
+    for (requirement, path) in path.items(term, "matchFields") {
         let (operator, key) = (text(requirement, "operator"), text(requirement, "key"));
         if !matches!(operator, "In" | "NotIn") {
             causes.invalid(&path.child("operator"), operator, "not a valid selector operator");
@@ -141,30 +123,6 @@ fn check_node_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
         if key != "metadata.name" {
             causes.invalid(&path.child("key"), key, "not a valid field selector key");
         }
-    }
-}
-
-fn check_node_requirement(requirement: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (operator, values) = (text(requirement, "operator"), items(requirement, "values"));
-    let at = path.child("values");
-    match operator {
-        "In" | "NotIn" if values.is_empty() => {
-            causes.required(&at, "must be specified when `operator` is 'In' or 'NotIn'");
-        }
-        "Exists" | "DoesNotExist" if !values.is_empty() => {
-            causes.forbidden(&at, "may not be specified when `operator` is 'Exists' or 'DoesNotExist'");
-        }
-        "Gt" | "Lt" if values.len() != 1 => {
-            causes.required(&at, "must be specified single value when `operator` is 'Lt' or 'Gt'");
-        }
-        "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-        _ => causes.invalid(&path.child("operator"), operator, "not a valid selector operator"),
-    }
-    let key = text(requirement, "key");
-    causes.invalid_each(&path.child("key"), key, qualified_name(key));
-    for (index, value) in values.iter().enumerate() {
-        let value = value.as_str().unwrap_or_default();
-        causes.invalid_each(&at.index(index), value, label_value(value));
     }
 }
 
@@ -190,9 +148,7 @@ pub(crate) fn check_spread(constraints: &[Value], path: &FieldPath, causes: &mut
         if key.is_empty() {
             causes.required(&path.child("topologyKey"), "can not be empty");
         }
-        if !matches!(action, "DoNotSchedule" | "ScheduleAnyway") {
-            causes.not_supported(&path.child("whenUnsatisfiable"), action, &["DoNotSchedule", "ScheduleAnyway"]);
-        }
+        causes.supported(&path.child("whenUnsatisfiable"), action, &["DoNotSchedule", "ScheduleAnyway"]);
         let again = |other: &&Value| text(other, "topologyKey") == key && text(other, "whenUnsatisfiable") == action;
         if constraints[index + 1..].iter().any(|other| again(&other)) {
             causes.duplicate(&path.child("{topologyKey, whenUnsatisfiable}"), format!("{{{key}, {action}}}"));
@@ -205,9 +161,7 @@ pub(crate) fn check_spread(constraints: &[Value], path: &FieldPath, causes: &mut
             }
         }
         for field in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-            if let Some(policy) = constraint[field].as_str().filter(|policy| !matches!(*policy, "Honor" | "Ignore")) {
-                causes.not_supported(&path.child(field), policy, &["Honor", "Ignore"]);
-            }
+            causes.text(constraint, &path, field).one_of(&["Honor", "Ignore"]);
         }
         check_selector(&constraint["labelSelector"], &path.child("labelSelector"), causes);
     }
@@ -219,29 +173,20 @@ fn check_positive(number: i64, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Checks a pod's `nodeSelector`.
-pub(crate) fn check_node_labels(selector: &Value, path: &FieldPath, causes: &mut Causes) {
-    check_labels(selector, path, causes);
-}
-
 /// Checks a pod's `securityContext`.
 pub(crate) fn check_pod_security_context(context: &Value, pod_spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for field in ["fsGroup", "runAsUser", "runAsGroup"] {
         check_id(&context[field], &path.child(field), causes);
     }
-    for (index, group) in items(context, "supplementalGroups").iter().enumerate() {
-        check_id(group, &path.child("supplementalGroups").index(index), causes);
+    for (group, at) in path.items(context, "supplementalGroups") {
+        check_id(group, &at, causes);
     }
     if pod_spec["shareProcessNamespace"] == true && pod_spec["hostPID"] == true {
         let why = "ShareProcessNamespace and HostPID cannot both be enabled";
         causes.invalid(&path.child("shareProcessNamespace"), true, why);
     }
     check_sysctls(pod_spec, &path.child("sysctls"), causes);
-    if let Some(policy) = context["fsGroupChangePolicy"].as_str()
-        && !matches!(policy, "Always" | "OnRootMismatch")
-    {
-        causes.not_supported(&path.child("fsGroupChangePolicy"), policy, &["Always", "OnRootMismatch"]);
-    }
+    causes.text(context, path, "fsGroupChangePolicy").one_of(&["Always", "OnRootMismatch"]);
     check_seccomp(&context["seccompProfile"], &path.child("seccompProfile"), causes);
     check_app_armor(&context["appArmorProfile"], &path.child("appArmorProfile"), causes);
 }
@@ -251,9 +196,7 @@ pub(crate) fn check_security_context(context: &Value, path: &FieldPath, causes: 
     for field in ["runAsUser", "runAsGroup"] {
         check_id(&context[field], &path.child(field), causes);
     }
-    if let Some(mount) = context["procMount"].as_str().filter(|mount| !matches!(*mount, "Default" | "Unmasked")) {
-        causes.not_supported(&path.child("procMount"), mount, &["Default", "Unmasked"]);
-    }
+    causes.text(context, path, "procMount").one_of(&["Default", "Unmasked"]);
     check_seccomp(&context["seccompProfile"], &path.child("seccompProfile"), causes);
     if context["allowPrivilegeEscalation"] == false {
         if context["privileged"] == true {

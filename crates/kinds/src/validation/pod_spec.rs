@@ -65,7 +65,7 @@ pub(crate) fn check(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: &m
     for (field, supported) in policies {
         causes.one_of(&path.child(field), text(spec, field), supported);
     }
-    placement::check_node_labels(&spec["nodeSelector"], &path.child("nodeSelector"), causes);
+    check_labels(&spec["nodeSelector"], &path.child("nodeSelector"), causes);
     placement::check_pod_security_context(&spec["securityContext"], spec, &path.child("securityContext"), causes);
     placement::check_affinity(&spec["affinity"], &path.child("affinity"), causes);
     check_dns_config(spec, path, causes);
@@ -131,9 +131,9 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             causes.invalid_each(&path.child("searches").index(index), name, dns_subdomain_with_underscores(name));
         }
     }
-    for (index, option) in items(config, "options").iter().enumerate() {
+    for (option, at) in path.items(config, "options") {
         if text(option, "name").is_empty() {
-            causes.required(&path.child("options").index(index), "must not be empty");
+            causes.required(&at, "must not be empty");
         }
     }
 }
@@ -155,12 +155,7 @@ fn check_gates(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_names(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let mut check = |field: &str, rule: fn(&str) -> Vec<String>| {
-        let name = text(spec, field);
-        if !name.is_empty() {
-            causes.invalid_each(&path.child(field), name, rule(name));
-        }
-    };
+    let mut check = |field, rule| causes.text(spec, path, field).unless_empty().format(rule);
     check("serviceAccountName", dns_subdomain);
     check("nodeName", dns_subdomain);
     check("hostname", dns_label);
@@ -173,23 +168,18 @@ fn check_names(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_host_aliases(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    for (index, alias) in items(spec, "hostAliases").iter().enumerate() {
-        let path = path.child("hostAliases").index(index);
+    for (alias, path) in path.items(spec, "hostAliases") {
         check_ip(&alias["ip"], &path.child("ip"), causes);
-        for (index, name) in items(alias, "hostnames").iter().enumerate() {
+        for (name, at) in path.items(alias, "hostnames") {
             let name = name.as_str().unwrap_or_default();
-            causes.invalid_each(&path.child("hostnames").index(index), name, dns_subdomain(name));
+            causes.invalid_each(&at, name, dns_subdomain(name));
         }
     }
 }
 
 fn check_classes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    for field in ["priorityClassName", "runtimeClassName"] {
-        // An empty runtime class is an invalid name, but an empty priority class counts as absent.
-        if let Some(name) = spec[field].as_str().filter(|name| !name.is_empty() || field == "runtimeClassName") {
-            causes.invalid_each(&path.child(field), name, dns_subdomain(name));
-        }
-    }
+    causes.text(spec, path, "priorityClassName").unless_empty().format(dns_subdomain);
+    causes.text(spec, path, "runtimeClassName").format(dns_subdomain);
     if let Some(policy) = spec["preemptionPolicy"].as_str() {
         causes.one_of(&path.child("preemptionPolicy"), policy, &["PreemptLowerPriority", "Never"]);
     }

@@ -51,39 +51,25 @@ pub(crate) fn check_lifecycle(lifecycle: &Value, grace: Option<i64>, path: &Fiel
 
 /// Checks that there is exactly one handler, and that one.
 fn check_handler(handler: &Value, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
-    let mut first = true;
-    for kind in ["exec", "httpGet", "tcpSocket", "grpc", "sleep"] {
-        let (action, path) = (&handler[kind], path.child(kind));
-        if action.is_null() {
-            continue;
-        }
-        if !first {
-            causes.forbidden(&path, "may not specify more than 1 handler type");
-            continue;
-        }
-        first = false;
-        match kind {
-            "exec" if items(action, "command").is_empty() => causes.required(&path.child("command"), ""),
-            "exec" => {}
-            "httpGet" => check_http_get(action, &path, causes),
-            "sleep" => check_sleep(action, grace, &path, causes),
-            _ => check_port(&action["port"], &path.child("port"), causes),
-        }
+    let mut given =
+        ["exec", "httpGet", "tcpSocket", "grpc", "sleep"].into_iter().filter(|kind| !handler[kind].is_null());
+    let Some(kind) = given.next() else { return causes.required(path, "must specify a handler type") };
+    let (action, at) = (&handler[kind], path.child(kind));
+    match kind {
+        "exec" if items(action, "command").is_empty() => causes.required(&at.child("command"), ""),
+        "exec" => {}
+        "httpGet" => check_http_get(action, &at, causes),
+        "sleep" => check_sleep(action, grace, &at, causes),
+        _ => check_port(&action["port"], &at.child("port"), causes),
     }
-    if first {
-        causes.required(path, "must specify a handler type");
-    }
+    given.for_each(|other| causes.forbidden(&path.child(other), "may not specify more than 1 handler type"));
 }
 
 fn check_http_get(action: &Value, path: &FieldPath, causes: &mut Causes) {
-    if text(action, "path").is_empty() {
-        causes.required(&path.child("path"), "");
-    }
+    causes.text(action, path, "path").required();
     check_port(&action["port"], &path.child("port"), causes);
     let scheme = text(action, "scheme");
-    if !matches!(scheme, "HTTP" | "HTTPS") {
-        causes.not_supported(&path.child("scheme"), scheme, &["HTTP", "HTTPS"]);
-    }
+    causes.supported(&path.child("scheme"), scheme, &["HTTP", "HTTPS"]);
     for header in items(action, "httpHeaders") {
         let name = text(header, "name");
         if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {

@@ -48,16 +48,12 @@ pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) 
             causes.invalid(&path.child("requests").key(&name), quantity_text(request), why);
         }
     }
-    for (index, container) in items(spec, "containers").iter().enumerate() {
+    for (container, at) in path.items(spec, "containers") {
         for (name, own) in entries(&container["resources"], "limits") {
             let limit = &whole["limits"][name];
             if !limit.is_null() && quantity(own) > quantity(limit) {
                 let why = format!("must be less than or equal to pod limits of {}", quantity_text(limit));
-                causes.invalid(
-                    &path.child("containers").index(index).key(name).child("limits"),
-                    quantity_text(own),
-                    why,
-                );
+                causes.invalid(&at.key(name).child("limits"), quantity_text(own), why);
             }
         }
     }

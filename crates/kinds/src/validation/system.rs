@@ -128,8 +128,8 @@ fn check_windows(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 /// Calls for each container of a pod, with its path, in Kubernetes' order.
 pub(crate) fn each_container(spec: &Value, path: &FieldPath, mut look: impl FnMut(&Value, &FieldPath)) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
-        for (index, container) in items(spec, list).iter().enumerate() {
-            look(container, &path.child(list).index(index));
+        for (container, at) in path.items(spec, list) {
+            look(container, &at);
         }
     }
 }

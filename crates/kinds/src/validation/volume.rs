@@ -64,11 +64,7 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
                 wrong.invalid(&at, name, format!("PVC name {claim:?}: {why}"));
             }
         }
-        if name.is_empty() {
-            wrong.required(&at, "");
-        } else {
-            wrong.invalid_each(&at, name, dns_label(name));
-        }
+        wrong.text(volume, &path, "name").required().format(dns_label);
         if names.contains(name) {
             wrong.duplicate(&at, name);
         }
@@ -88,31 +84,13 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
 
 /// Checks that a volume has exactly one of these sources, and checks that source.
 pub(crate) fn check_source(volume: &Value, sources: &[&str], path: &FieldPath, causes: &mut Causes) {
-    let mut first = true;
-    for kind in sources {
-        let source = &volume[kind];
-        if source.is_null() {
-            continue;
-        }
-        let path = path.child(kind);
-        if !first {
-            causes.forbidden(&path, "may not specify more than 1 volume type");
-            continue;
-        }
-        first = false;
-        check_one(kind, source, &path, causes);
-    }
-    if first {
-        causes.required(path, "must specify a volume type");
-    }
+    let mut given = sources.iter().filter(|kind| !volume[kind].is_null());
+    let Some(kind) = given.next() else { return causes.required(path, "must specify a volume type") };
+    check_one(kind, &volume[kind], &path.child(kind), causes);
+    given.for_each(|other| causes.forbidden(&path.child(other), "may not specify more than 1 volume type"));
 }
 
 fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) {
-    let required = |field: &str, causes: &mut Causes| {
-        if text(source, field).is_empty() {
-            causes.required(&path.child(field), "");
-        }
-    };
     match kind {
         "emptyDir" if quantity(&source["sizeLimit"]).is_some_and(Quantity::is_negative) => {
             causes.forbidden(&path.child("sizeLimit"), "SizeLimit field must be a valid resource quantity");
@@ -122,22 +100,22 @@ fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) 
             causes.one_of(&path.child("pullPolicy"), text(source, "pullPolicy"), &["Always", "IfNotPresent", "Never"]);
         }
         "secret" => {
-            required("secretName", causes);
+            causes.text(source, path, "secretName").required();
             check_keys(source, path, causes);
         }
         "configMap" => {
-            required("name", causes);
+            causes.text(source, path, "name").required();
             check_keys(source, path, causes);
         }
-        "persistentVolumeClaim" => required("claimName", causes),
+        "persistentVolumeClaim" => _ = causes.text(source, path, "claimName").required(),
         "nfs" => {
-            required("server", causes);
-            required("path", causes);
+            causes.text(source, path, "server").required();
+            causes.text(source, path, "path").required();
             if !text(source, "path").starts_with('/') {
                 causes.invalid(&path.child("path"), text(source, "path"), "must be an absolute path");
             }
         }
-        "csi" => required("driver", causes),
+        "csi" => _ = causes.text(source, path, "driver").required(),
         "ephemeral" if source["volumeClaimTemplate"].is_null() => {
             causes.required(&path.child("volumeClaimTemplate"), "");
         }
@@ -167,23 +145,19 @@ fn check_host_path(source: &Value, path: &FieldPath, causes: &mut Causes) {
         return;
     }
     check_no_backsteps(target, &path.child("path"), causes);
-    if let Some(kind) = source["type"].as_str().filter(|kind| !TYPES.contains(kind)) {
-        causes.not_supported(&path.child("type"), kind, &TYPES);
-    }
+    causes.text(source, path, "type").one_of(&TYPES);
 }
 
 fn check_keys(source: &Value, path: &FieldPath, causes: &mut Causes) {
     check_mode(&source["defaultMode"], &path.child("defaultMode"), causes);
-    for (index, item) in items(source, "items").iter().enumerate() {
-        check_key_to_path(item, &path.child("items").index(index), causes);
+    for (item, at) in path.items(source, "items") {
+        check_key_to_path(item, &at, causes);
     }
 }
 
 fn check_key_to_path(item: &Value, path: &FieldPath, causes: &mut Causes) {
     for field in ["key", "path"] {
-        if text(item, field).is_empty() {
-            causes.required(&path.child(field), "");
-        }
+        causes.text(item, path, field).required();
     }
     check_local_path(text(item, "path"), &path.child("path"), causes);
     check_mode(&item["mode"], &path.child("mode"), causes);
@@ -193,8 +167,7 @@ fn check_projections(source: &Value, path: &FieldPath, causes: &mut Causes) {
     const KINDS: [&str; 6] =
         ["secret", "configMap", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
     let mut paths = BTreeSet::new();
-    for (index, projection) in items(source, "sources").iter().enumerate() {
-        let at = path.child("sources").index(index);
+    for (projection, at) in path.items(source, "sources") {
         let mut given = 0;
         for kind in KINDS.into_iter().filter(|kind| !projection[*kind].is_null()) {
             given += 1;
@@ -216,11 +189,9 @@ fn check_projection(
 ) {
     match kind {
         "secret" | "configMap" => {
-            if text(source, "name").is_empty() {
-                causes.required(&path.child("name"), "");
-            }
-            for (index, item) in items(source, "items").iter().enumerate() {
-                check_key_to_path(item, &path.child("items").index(index), causes);
+            causes.text(source, path, "name").required();
+            for (item, at) in path.items(source, "items") {
+                check_key_to_path(item, &at, causes);
                 check_unique(text(item, "path"), text(source, "name"), volume, paths, causes);
             }
         }
@@ -258,9 +229,7 @@ fn check_unique(target: &str, value: &str, volume: &FieldPath, paths: &mut BTree
 fn check_downward_file(file: &Value, path: &FieldPath, causes: &mut Causes) {
     const FIELDS: [&str; 5] =
         ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-    if text(file, "path").is_empty() {
-        causes.required(&path.child("path"), "");
-    }
+    causes.text(file, path, "path").required();
     check_local_path(text(file, "path"), &path.child("path"), causes);
     let (field, resource) = (&file["fieldRef"], &file["resourceFieldRef"]);
     if !field.is_null() {

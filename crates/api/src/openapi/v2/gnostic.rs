@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use crate::json::list;
+
 fn varint(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -32,7 +34,7 @@ fn named(number: u64, name: &str, numbers: &[u64], content: &[u8], out: &mut Vec
 fn scalars(object: &Value, fields: &[(u64, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (number, name) in fields {
-        for value in items(&object[name]).chain([&object[name]]) {
+        for value in list(&object[name]).iter().chain([&object[name]]) {
             if let Some(text) = value.as_str() {
                 nest(&[*number], text.as_bytes(), &mut out);
             } else if let Some(whole) = value.as_u64().or(value.as_bool().map(u64::from)) {
@@ -42,10 +44,6 @@ fn scalars(object: &Value, fields: &[(u64, &str)]) -> Vec<u8> {
         }
     }
     out
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -97,7 +95,11 @@ fn schema(value: &Value) -> Vec<u8> {
     }
     for (keyword, inner) in entries(value) {
         match keyword.as_str() {
-            "enum" => items(inner).for_each(|item| nest(&[20, 2], item.to_string().as_bytes(), &mut out)),
+            "enum" => {
+                for item in list(inner) {
+                    nest(&[20, 2], item.to_string().as_bytes(), &mut out);
+                }
+            }
             "additionalProperties" if inner.is_object() => nest(&[21, 1], &schema(inner), &mut out),
             "additionalProperties" => nest(&[21], &scalars(value, &[(2, keyword)]), &mut out),
             "type" => nest(&[22], &scalars(value, &[(1, keyword)]), &mut out),
@@ -142,7 +144,7 @@ fn operation(operation: &Value) -> Vec<u8> {
 }
 
 fn parameters(number: u64, parent: &Value, out: &mut Vec<u8>) {
-    for parameter in items(&parent["parameters"]) {
+    for parameter in list(&parent["parameters"]) {
         if parameter["in"] == "body" {
             let mut body = scalars(parameter, &[(2, "name"), (3, "in"), (4, "required")]);
             nest(&[5], &schema(&parameter["schema"]), &mut body);

@@ -88,15 +88,7 @@ fn same(left: &Value, right: &Value, key: &str) -> bool {
     if key.is_empty() { left == right } else { left.get(key).is_some() && left.get(key) == right.get(key) }
 }
 
-/// The Go type that a JSON value decodes to.
+/// The Go type that a JSON value decodes to, as `%s` prints its `reflect.Type`.
 pub(super) fn go_type(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "%!s(<nil>)",
-        Value::Bool(_) => "bool",
-        Value::Number(number) if number.is_f64() => "float64",
-        Value::Number(_) => "int64",
-        Value::String(_) => "string",
-        Value::Array(_) => "[]interface {}",
-        Value::Object(_) => "map[string]interface {}",
-    }
+    if value.is_null() { "%!s(<nil>)" } else { crate::patch::go_type(value) }
 }

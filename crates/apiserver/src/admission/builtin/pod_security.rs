@@ -10,6 +10,7 @@ mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_api::json::items;
 use coracle_api::{Cause, ObjectKey, Status, resources};
 use serde_json::Value;
 
@@ -95,9 +96,8 @@ fn default_level(context: &Context<'_>, namespace: &str) -> Level {
 
 /// Whether an update of a pod brings another image: of all that may change of a pod, only its images can matter.
 fn changes_images(new: &Value, old: &Value) -> bool {
-    let containers = |spec: &Value, list: &str| spec[list].as_array().cloned().unwrap_or_default();
     ["containers", "initContainers", "ephemeralContainers"].into_iter().any(|list| {
-        let (new, old) = (containers(new, list), containers(old, list));
+        let (new, old) = (items(new, list), items(old, list));
         let is_known = |container: &Value| {
             old.iter().any(|old| old["name"] == container["name"] && old["image"] == container["image"])
         };

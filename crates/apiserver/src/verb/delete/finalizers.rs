@@ -1,8 +1,8 @@
 //! The finalizers that tell the garbage collector how to treat dependents.
 
+use coracle_api::json::{set, strings};
 use serde_json::Value;
 
-use super::set_list;
 use crate::request::options::{DeleteOptions, Propagation};
 
 const ORPHAN: &str = "orphan";
@@ -10,12 +10,7 @@ const FOREGROUND: &str = "foregroundDeletion";
 
 /// Sets or removes the collector's finalizers as the options ask; gives whether any finalizer holds the object.
 pub(super) fn for_collection(value: &mut Value, options: &DeleteOptions, orphans_by_default: bool) -> bool {
-    let mut list: Vec<String> = value["metadata"]["finalizers"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|name| name.as_str().map(str::to_owned))
-        .collect();
+    let mut list = strings(&value["metadata"], "finalizers");
     let has = |list: &[String], name: &str| list.iter().any(|one| one == name);
     let (orphan, foreground) = match options.propagation {
         Some(Propagation::Orphan) => (true, false),
@@ -29,6 +24,6 @@ pub(super) fn for_collection(value: &mut Value, options: &DeleteOptions, orphans
         list.extend(foreground.then(|| FOREGROUND.to_owned()));
     }
     let held = !list.is_empty();
-    set_list(value, "finalizers", list);
+    set(&mut value["metadata"], "finalizers", held.then_some(list));
     held
 }

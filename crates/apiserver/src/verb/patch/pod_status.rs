@@ -7,7 +7,6 @@ use coracle_api::decode::decode_owned;
 use coracle_api::{Object, patch as patches};
 use coracle_kinds::builtin::status_check_reads_spec;
 use coracle_kinds::validation::meta::is_valid_manager;
-use coracle_store::{Precondition, Transaction};
 use serde_json::{Map, Value};
 
 use super::{Kind, body};
@@ -19,7 +18,12 @@ use crate::proposal::{Finish, Proposal, check_storable, put_body};
 use crate::request::options::WriteOptions;
 
 /// The proposal that the general path would make; `None` leaves the request to that path.
-pub(super) fn propose(context: &mut Context<'_>, kind: Kind, old: &Object, options: &WriteOptions) -> Option<Proposal> {
+pub(super) fn propose(
+    context: &mut Context<'_>,
+    kind: Kind,
+    old: &Object,
+    options: &WriteOptions,
+) -> Option<Box<Proposal>> {
     if !applies(context, old, options) {
         return None;
     }
@@ -59,11 +63,8 @@ pub(super) fn propose(context: &mut Context<'_>, kind: Kind, old: &Object, optio
     attributes.extend(rules.attributes_under(&value, "status."));
     pod.set_text("metadata", metadata);
     pod.set("status", &value["status"]);
-    let key = old.key().clone();
-    let preconditions = vec![Precondition::At(key.clone(), old.revision())];
-    let transaction = Transaction { preconditions, ..put_body(&key, pod.into_text().into(), attributes).ok()? };
-    let finish = Finish::Written { code: 200, write: 0, shape: Shape::Object };
-    Some(Proposal { transaction, key, finish, generated_name: false })
+    let transaction = put_body(old.key(), pod.into_text().into(), attributes).ok()?;
+    Some(Proposal::of_change(old, transaction, Finish::Written { code: 200, shape: Shape::Object }))
 }
 
 /// Whether no step of the request needs the whole pod.

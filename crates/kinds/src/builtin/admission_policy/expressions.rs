@@ -24,9 +24,9 @@ fn each(
     causes: &mut Causes,
     check: &mut dyn FnMut(&Value, &FieldPath, &mut Causes),
 ) {
-    for (index, item) in items(spec, list).iter().enumerate() {
+    for (item, at) in path.items(spec, list) {
         if causes.len() < CAUSES_MAX {
-            check(item, &path.child(list).index(index), causes);
+            check(item, &at, causes);
         }
     }
 }
@@ -96,9 +96,7 @@ pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Cause
                 _ => {}
             }
         }
-        if let Some(reason) = validation["reason"].as_str().filter(|reason| !REASONS.contains(reason)) {
-            causes.not_supported(&path.child("reason"), reason, &REASONS);
-        }
+        causes.text(validation, path, "reason").one_of(&REASONS);
     });
     if annotations > ANNOTATIONS_MAX {
         return causes.too_many(&path.child("auditAnnotations"), annotations, ANNOTATIONS_MAX);

@@ -106,9 +106,7 @@ fn check_scale(scale: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_column(column: &Value, path: &FieldPath, causes: &mut Causes) {
-    if text(column, "name").is_empty() {
-        causes.required(&path.child("name"), "");
-    }
+    causes.text(column, path, "name").required();
     for (field, known) in [("type", &COLUMN_TYPES[..]), ("format", &COLUMN_FORMATS)] {
         let why = || format!("must be one of {}", known.join(","));
         match text(column, field) {

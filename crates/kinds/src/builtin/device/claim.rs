@@ -219,13 +219,9 @@ fn check_status(claim: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
         check_reference(text(result, "request"), &claim["spec"]["devices"], &at, causes);
     }
     let id = |device| ["driver", "pool", "device"].map(|name| text(device, name));
-    for (index, device) in items(status, "devices").iter().enumerate() {
+    for (device, at) in path.items(status, "devices") {
         if !results().any(|result| id(result) == id(device)) {
-            return causes.invalid(
-                &path.child("devices").index(index),
-                id(device).join("/"),
-                "must be an allocated device in the claim",
-            );
+            return causes.invalid(&at, id(device).join("/"), "must be an allocated device in the claim");
         }
     }
 }

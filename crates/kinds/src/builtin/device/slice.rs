@@ -1,7 +1,7 @@
 //! ResourceSlices.
 
 use coracle_api::Status;
-use coracle_api::json::{items, items_mut, text};
+use coracle_api::json::{items_mut, text};
 use serde_json::Value;
 
 use super::{ITEMS_MAX, check_attribute_names, driver, pool_name};
@@ -92,8 +92,7 @@ fn node_name(name: &str) -> Vec<String> {
 
 fn check_nodes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     check_exactly_one(spec, &NODE_FIELDS, path, causes);
-    for (index, device) in items(spec, "devices").iter().enumerate() {
-        let at = path.child("devices").index(index);
+    for (device, at) in path.items(spec, "devices") {
         if spec["perDeviceNodeSelection"] == true {
             check_exactly_one(device, &NODE_FIELDS[..3], &at, causes);
         } else if NODE_FIELDS.iter().any(|name| !device[*name].is_null()) {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use coracle_api::LabelSelector;
 use coracle_api::indexes::Indexes;
-use coracle_api::json::{items, items_mut, object_mut, set, text};
+use coracle_api::json::{items, items_mut, number, object_mut, set, text};
 use serde_json::Value;
 
-use super::{LABELS, holds, number};
+use super::{LABELS, holds};
 use crate::builtin::workload::check_selects;
 use crate::rules::Check::{
     Change, Code, Fields, Format, Immutable, ImmutableAs, MaxBytes, MaxItems, Nonnegative, OnUpdate, Required,

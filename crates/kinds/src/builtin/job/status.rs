@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use coracle_api::indexes::Indexes;
-use coracle_api::json::{items, text};
+use coracle_api::json::{items, number, text};
 use serde_json::Value;
 
-use super::{holds, number, time};
+use super::{holds, time};
 use crate::rules::Check::{Change, Code, Fields, Nonnegative};
 use crate::rules::{FieldRule, field};
 use crate::validation::field::{Causes, FieldPath};

@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use coracle_api::json::{entries, items, items_mut, object_mut, set, text};
+use coracle_api::json::{entries, include, items, items_mut, object_mut, push, set, text};
 use coracle_api::{GroupResource, ObjectKey, Status, resources};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -133,16 +133,6 @@ fn token_source() -> Value {
     ]})
 }
 
-fn push(value: &mut Value, list: &str, item: Value) {
-    if let Some(map) = value.as_object_mut() {
-        let slot = map.entry(list).or_insert(Value::Null);
-        match slot {
-            Value::Array(items) => items.push(item),
-            other => *other = Value::Array(vec![item]),
-        }
-    }
-}
-
 fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     let name = text(&pod["spec"], "priorityClassName");
     let class = if name.is_empty() {
@@ -185,14 +175,9 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
     Ok(())
 }
 
-/// How long pods stay on a node that fails, as the cluster's user has set it.
-fn toleration_seconds(view: &View) -> u64 {
-    view.settings().pod_toleration_seconds
-}
-
 /// A pod tolerates a failing node for a while, unless it says otherwise: when it is created, and whenever it changes.
 pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut Value) {
-    let (seconds, spec) = (toleration_seconds(context.view), &mut pod["spec"]);
+    let (seconds, spec) = (context.view.settings().pod_toleration_seconds, &mut pod["spec"]);
     for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
         let tolerates = |toleration: &Value| {
             let (taint, effect) = (text(toleration, "key"), text(toleration, "effect"));
@@ -228,9 +213,7 @@ fn admit_runtime_class(context: &StrategyContext<'_>, pod: &mut Value) -> Result
         }
     }
     for toleration in items(&class["scheduling"], "tolerations") {
-        if !items(&pod["spec"], "tolerations").contains(toleration) {
-            push(&mut pod["spec"], "tolerations", toleration.clone());
-        }
+        include(&mut pod["spec"], "tolerations", toleration.clone());
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! `matchLabelKeys` and `mismatchLabelKeys`: the pod's own labels, written into the selectors of its affinity and spread.
 
-use coracle_api::json::{items, items_mut, object_mut, present_mut};
+use coracle_api::json::{items, items_mut, present_mut, push};
 use serde_json::{Value, json};
 
 /// Writes the values of a new pod's labels into the selectors that name their keys.
@@ -39,10 +39,8 @@ fn extend(term: &mut Value, labels: &Value) {
             }
         }
     }
-    if let Some(selector) = object_mut(term, "labelSelector").filter(|_| !added.is_empty()) {
-        let mut all = items(selector, "matchExpressions").to_vec();
-        all.extend(added);
-        selector["matchExpressions"] = all.into();
+    for expression in added {
+        push(&mut term["labelSelector"], "matchExpressions", expression);
     }
 }
 

@@ -4,6 +4,7 @@ use coracle_api::json::{items, items_mut, restore, set, text};
 use coracle_api::pod;
 use serde_json::Value;
 
+use crate::strategy::restore_metadata;
 use crate::validation::container;
 use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::name::{dns_subdomain, qualified_name};
@@ -24,11 +25,11 @@ pub(super) fn check_spec(new: &Value, old: &Value, path: &FieldPath, causes: &mu
     }
     check_tolerations(items(new, "tolerations"), items(old, "tolerations"), &path.child("tolerations"), causes);
     let had = |name: &str| items(old, "schedulingGates").iter().any(|gate| text(gate, "name") == name);
-    for (index, gate) in items(new, "schedulingGates").iter().enumerate() {
+    for (gate, at) in path.items(new, "schedulingGates") {
         let name = text(gate, "name");
         if !had(name) {
             let why = format!("only deletion is allowed, but found new scheduling gate '{name}'");
-            causes.forbidden(&path.child("schedulingGates").index(index).child("name"), &why);
+            causes.forbidden(&at.child("name"), &why);
         }
     }
     check_rest(new, old, path, causes);
@@ -186,13 +187,11 @@ fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
     }
 }
 
-/// Discards a write, so that a subresource can add its own fields. The right to a subresource must not change labels or owners.
+/// Discards a write, so that a subresource can add its own fields.
 pub(super) fn restore_all(object: &mut Value, old: &Value) {
     restore(object, old, "spec");
     restore(object, old, "status");
-    for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
-        restore(&mut object["metadata"], &old["metadata"], field);
-    }
+    restore_metadata(object, old);
 }
 
 /// Whether two specs mean the same, where an absent field and an empty one do.

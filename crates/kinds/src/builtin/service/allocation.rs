@@ -19,8 +19,8 @@ pub const ADDRESSES: &str = "service-addresses";
 const NODE_PORTS: &str = "node-ports";
 
 /// The allocations and releases for a change of a Service.
-pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>, write: usize) -> Vec<DeferredOp> {
-    let mut plan = Plan { owner: owner_of(new), write, deferred_ops: Vec::new() };
+pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+    let mut plan = Plan { owner: owner_of(new), deferred_ops: Vec::new() };
     plan.release(ADDRESSES, old.and_then(address_of), address_of(new));
     let (had, has) = (old.map(node_ports_of).unwrap_or_default(), node_ports_of(new));
     for port in &had {
@@ -34,7 +34,6 @@ pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>, wr
 #[derive(Debug)]
 struct Plan {
     owner: ObjectKey,
-    write: usize,
     deferred_ops: Vec<DeferredOp>,
 }
 
@@ -50,7 +49,7 @@ impl Plan {
             pool,
             owner: self.owner.clone(),
             want,
-            write: self.write,
+            write: 0,
             pointers,
             render,
             attribute: attribute.map(str::to_owned),

@@ -1,6 +1,5 @@
 //! The validation of Services.
 
-use coracle_api::Cause;
 use coracle_api::json::{items, text};
 use serde_json::{Value, json};
 
@@ -19,39 +18,36 @@ const FAMILY_POLICIES: [&str; 3] = ["PreferDualStack", "RequireDualStack", "Sing
 const AFFINITY_MAX: i64 = 86_400;
 
 /// Validates a Service. An update is first checked against the old object.
-pub(super) fn check(object: &Value, old: Option<&Value>) -> Vec<Cause> {
+pub(super) fn check(object: &Value, old: Option<&Value>, causes: &mut Causes) {
     let (spec, path) = (&object["spec"], FieldPath::new("spec"));
-    let mut causes = Causes::new();
     if let Some(old) = old {
-        check_update(spec, &old["spec"], &path, &mut causes);
+        check_update(spec, &old["spec"], &path, causes);
     }
     if items(spec, "ports").is_empty() && !is_headless(spec) && needs_cluster_ip(spec) {
         causes.required(&path.child("ports"), "");
     }
-    check_by_type(spec, &path, &mut causes);
+    check_by_type(spec, &path, causes);
     let ports = items(spec, "ports");
     for (index, port) in ports.iter().enumerate() {
-        check_service_port(port, &ports[..index], ports.len() > 1, &path.child("ports").index(index), &mut causes);
+        check_service_port(port, &ports[..index], ports.len() > 1, &path.child("ports").index(index), causes);
     }
-    check_labels(&spec["selector"], &path.child("selector"), &mut causes);
-    check_affinity(spec, &path, &mut causes);
+    check_labels(&spec["selector"], &path.child("selector"), causes);
+    check_affinity(spec, &path, causes);
     if needs_cluster_ip(spec) {
-        check_cluster_ips(spec, &path, &mut causes);
+        check_cluster_ips(spec, &path, causes);
     }
     let stored = old.map_or(&[][..], |old| items(&old["spec"], "externalIPs"));
-    for (index, ip) in items(spec, "externalIPs").iter().enumerate() {
-        let at = path.child("externalIPs").index(index);
+    for (ip, at) in path.items(spec, "externalIPs") {
         let before = causes.len();
-        check_changed_ip(ip, stored, &at, &mut causes);
+        check_changed_ip(ip, stored, &at, causes);
         if causes.len() == before {
-            check_endpoint_ip(ip.as_str().unwrap_or_default(), &at, &mut causes);
+            check_endpoint_ip(ip.as_str().unwrap_or_default(), &at, causes);
         }
     }
     causes.one_of(&path.child("type"), text(spec, "type"), &TYPES);
-    check_node_ports(spec, &path, &mut causes);
-    check_load_balancer(object, old, &path, &mut causes);
-    check_traffic(spec, &path, &mut causes);
-    causes.into_vec()
+    check_node_ports(spec, &path, causes);
+    check_load_balancer(object, old, &path, causes);
+    check_traffic(spec, &path, causes);
 }
 
 fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -126,9 +122,7 @@ fn check_service_port(port: &Value, before: &[Value], several: bool, path: &Fiel
     causes.invalid_each(&path.child("port"), number, port_number(number));
     causes.one_of(&path.child("protocol"), text(port, "protocol"), &["SCTP", "TCP", "UDP"]);
     check_port(&port["targetPort"], &path.child("targetPort"), causes);
-    if let Some(protocol) = port["appProtocol"].as_str() {
-        causes.invalid_each(&path.child("appProtocol"), protocol, qualified_name(protocol));
-    }
+    causes.text(port, path, "appProtocol").format(qualified_name);
 }
 
 fn check_affinity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -190,16 +184,12 @@ fn check_families(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let (families, at) = (items(spec, "ipFamilies"), path.child("ipFamilies"));
     for (index, family) in families.iter().enumerate() {
         let name = family.as_str().unwrap_or_default();
-        if !matches!(name, "IPv4" | "IPv6") {
-            causes.not_supported(&at.index(index), name, &["IPv4", "IPv6"]);
-        }
+        causes.supported(&at.index(index), name, &["IPv4", "IPv6"]);
         if families[..index].contains(family) {
             causes.duplicate(&at.index(index), name);
         }
     }
-    if let Some(policy) = spec["ipFamilyPolicy"].as_str().filter(|policy| !FAMILY_POLICIES.contains(policy)) {
-        causes.not_supported(&path.child("ipFamilyPolicy"), policy, &FAMILY_POLICIES);
-    }
+    causes.text(spec, path, "ipFamilyPolicy").one_of(&FAMILY_POLICIES);
 }
 
 fn check_node_ports(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -278,16 +268,9 @@ fn check_traffic(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     let (policy, at) = (spec["internalTrafficPolicy"].as_str(), path.child("internalTrafficPolicy"));
     match policy {
-        Some(policy) if !matches!(policy, "Cluster" | "Local") => {
-            causes.not_supported(&at, policy, &["Cluster", "Local"]);
-        }
+        Some(policy) => causes.supported(&at, policy, &["Cluster", "Local"]),
         None if needs_node_port(spec) || text(spec, "type") == "ClusterIP" => causes.required(&at, ""),
-        _ => {}
+        None => {}
     }
-    if let Some(value) = spec["trafficDistribution"].as_str() {
-        let supported = ["PreferClose", "PreferSameZone", "PreferSameNode"];
-        if !supported.contains(&value) {
-            causes.not_supported(&path.child("trafficDistribution"), value, &supported);
-        }
-    }
+    causes.text(spec, path, "trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"]);
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use coracle_api::json::{items, text};
 use coracle_api::pod::SAFE_SYSCTLS;
 use serde_json::Value;
 
@@ -95,7 +96,7 @@ impl<'a> Pod<'a> {
     fn containers(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
         let spec = self.spec;
         let lists = ["initContainers", "containers", "ephemeralContainers"];
-        lists.into_iter().flat_map(move |list| spec[list].as_array().into_iter().flatten())
+        lists.into_iter().flat_map(move |list| items(spec, list))
     }
 
     fn annotations(&self) -> impl Iterator<Item = (&'a String, &'a str)> + use<'a> {
@@ -129,14 +130,6 @@ impl<'a> Pod<'a> {
 
 fn name(object: &Value) -> &str {
     object["name"].as_str().unwrap_or_default()
-}
-
-fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object[field].as_str().unwrap_or_default()
-}
-
-fn items<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object[field].as_array().into_iter().flatten()
 }
 
 /// `"a", "b"`.
@@ -186,7 +179,7 @@ fn app_armor(pod: &Pod<'_>, _: Version) -> Option<Violation> {
 fn added(pod: &Pod<'_>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
     let containers = pod.names(|container| {
-        let added = items(&container["securityContext"]["capabilities"], "add").filter_map(Value::as_str);
+        let added = items(&container["securityContext"]["capabilities"], "add").iter().filter_map(Value::as_str);
         let bad: Vec<&str> = added.filter(|capability| !allowed.contains(capability)).collect();
         found.extend(bad.iter().copied());
         !bad.is_empty()
@@ -225,7 +218,7 @@ fn restricted_capabilities(pod: &Pod<'_>, version: Version) -> Option<Violation>
         return None;
     }
     let keeping = pod.names(|container| {
-        !items(&container["securityContext"]["capabilities"], "drop").any(|capability| capability == "ALL")
+        !items(&container["securityContext"]["capabilities"], "drop").iter().any(|capability| capability == "ALL")
     });
     let keeping = (!keeping.is_empty())
         .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", many("container", &keeping)));
@@ -241,14 +234,15 @@ fn host_namespaces(pod: &Pod<'_>, _: Version) -> Option<Violation> {
 
 fn host_paths(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let volumes: Vec<&str> =
-        items(pod.spec, "volumes").filter(|volume| !volume["hostPath"].is_null()).map(name).collect();
+        items(pod.spec, "volumes").iter().filter(|volume| !volume["hostPath"].is_null()).map(name).collect();
     if volumes.is_empty() { None } else { violation("hostPath volumes", many("volume", &volumes)) }
 }
 
 fn host_ports(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let mut ports = BTreeSet::new();
     let containers = pod.names(|container| {
-        let used = items(container, "ports").filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0);
+        let used =
+            items(container, "ports").iter().filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0);
         let used: Vec<String> = used.map(|port| port.to_string()).collect();
         let is_bad = !used.is_empty();
         ports.extend(used);
@@ -391,7 +385,7 @@ fn restricted_seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
 fn sysctls(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     let is_allowed =
         |name: &str| SAFE_SYSCTLS.iter().any(|(allowed, since)| *allowed == name && Version::Minor(*since) <= version);
-    let set = items(&pod.spec["securityContext"], "sysctls").map(name);
+    let set = items(&pod.spec["securityContext"], "sysctls").iter().map(name);
     let forbidden: Vec<&str> = set.filter(|name| !is_allowed(name)).collect();
     if forbidden.is_empty() { None } else { violation("forbidden sysctls", forbidden.join(", ")) }
 }
@@ -429,6 +423,7 @@ fn volumes(pod: &Pod<'_>, _: Version) -> Option<Violation> {
         source.map_or_else(|| "unknown".to_owned(), |(field, _)| field.clone())
     };
     let bad: Vec<(&str, String)> = items(pod.spec, "volumes")
+        .iter()
         .map(|volume| (name(volume), source(volume)))
         .filter(|(_, source)| !ALLOWED.contains(&source.as_str()))
         .collect();
