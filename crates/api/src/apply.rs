@@ -57,7 +57,7 @@ pub struct ApplyOptions<'a> {
     pub kind: &'a str,
     /// The subresource that is written, empty for the object itself.
     pub subresource: &'a str,
-    /// When it is written; kept to the second.
+    /// The time of the write, which is recorded in whole seconds.
     pub time: Timestamp,
     /// Whether the resource has `/status`, so that `status` is not changed by a write to the object itself.
     pub status_subresource: bool,
@@ -248,7 +248,7 @@ struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    /// The fields of `excused` change hands without a conflict.
+    /// The fields of `excused` change their manager without a conflict.
     fn run(&self, force: bool, excused: &FieldSet, versions: &mut dyn Versions) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
         let me = Identity::new(options.manager, Operation::Apply, options.api_version, options.subresource);

@@ -35,7 +35,7 @@ pub enum Strictness {
     /// The decoder drops and reports such fields.
     #[default]
     Warn,
-    /// Such fields are an error.
+    /// Unknown and duplicate fields are an error.
     Strict,
 }
 

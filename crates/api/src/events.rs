@@ -127,7 +127,7 @@ pub struct EventRecorder {
     similar: Recent<Group, Similar>,
     written: Recent<Identity, Written>,
     tokens: Recent<Source, Tokens>,
-    /// The number in the last name: names rise, so that a list in the order of names tells a story in its order.
+    /// The number in the last name: names rise, so that a list sorted by name is in chronological order.
     last_number: u64,
 }
 

@@ -45,7 +45,7 @@ pub struct Metadata {
     pub finalizers: Vec<String>,
     /// `metadata.creationTimestamp`.
     pub creation_timestamp: Option<Timestamp>,
-    /// `metadata.deletionTimestamp`: when the object's grace ends; the object is going away.
+    /// `metadata.deletionTimestamp`: the end of a terminating object's grace period.
     pub deletion_timestamp: Option<Timestamp>,
     /// `metadata.deletionGracePeriodSeconds`.
     pub deletion_grace_period_seconds: Option<i64>,

@@ -40,9 +40,9 @@ const SPLICED_BYTES: usize = 128;
 #[derive(Debug, thiserror::Error)]
 #[error("{key} does not decode")]
 pub struct DecodeError {
-    /// Which object.
+    /// The object's key.
     pub key: ObjectKey,
-    /// Why.
+    /// The decoder's error.
     #[source]
     pub source: serde_json::Error,
 }

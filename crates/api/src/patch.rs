@@ -36,7 +36,7 @@ pub enum PatchError {
         "Request entity too large: The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {operations}"
     )]
     TooManyOperations {
-        /// How many there are.
+        /// The number of operations in the patch.
         operations: usize,
     },
     /// 422: an operation of a JSON patch fails, or makes more than a patch may; the client is not told which.

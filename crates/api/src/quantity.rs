@@ -21,7 +21,7 @@ pub struct ParseQuantityError;
 const NANO: i128 = 1_000_000_000;
 
 impl Quantity {
-    /// Nothing.
+    /// The quantity 0.
     pub const ZERO: Self = Self { nanos: 0 };
 
     /// A number of whole units: bytes, cores, pods.

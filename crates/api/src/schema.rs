@@ -30,7 +30,7 @@ pub enum Shape {
     Bytes,
     /// A whole number of 32 or 64 bits.
     Integer {
-        /// How many bits.
+        /// The width in bits.
         bits: u8,
     },
     /// Any number.

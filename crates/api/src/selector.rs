@@ -38,7 +38,7 @@ pub enum Operator {
 pub struct Requirement {
     /// The label's key.
     pub key: String,
-    /// How it compares.
+    /// The operator.
     pub operator: Operator,
     /// The values to compare with.
     pub values: Vec<String>,

@@ -103,7 +103,7 @@ pub struct SettingsObject {
 }
 
 impl ClusterSettings {
-    /// Where the object is.
+    /// The key of the object that holds the settings.
     pub fn key() -> ObjectKey {
         ObjectKey::new(SETTINGS, "", NAME)
     }

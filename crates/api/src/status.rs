@@ -127,7 +127,7 @@ pub struct Status {
     /// The description for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Why, for programs.
+    /// The machine-readable reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Reason>,
     /// The object that the status refers to.

@@ -29,13 +29,13 @@ pub struct Arrival {
     pub id: String,
     /// The path and the query as they came.
     pub uri: String,
-    /// Where it came from; empty for a request of the same process.
+    /// The client's address; empty for a request of the same process.
     pub source: String,
-    /// When.
+    /// The time of arrival.
     pub received: Timestamp,
 }
 
-/// How a request ended, or began to.
+/// The result of a request, or the head of a streamed response.
 #[derive(Clone, Debug)]
 pub enum Answered {
     /// With this code and, where it is kept, this object.

@@ -32,7 +32,7 @@ fn is_builtin(resource: &GroupResource) -> bool {
     !resource.group.contains('.') || resource.group.ends_with(".k8s.io")
 }
 
-/// 403: the namespace is going away.
+/// 403: the namespace is terminating.
 pub(crate) fn namespace_terminating(resource: &GroupResource, name: &str, namespace: &str) -> Status {
     let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
     let mut status = Status::forbidden(resource, name, why);

@@ -35,7 +35,7 @@ const WAITING_MAX: Duration = Duration::from_secs(2);
 /// The input that resumes a machine.
 #[derive(Debug)]
 pub enum Resume {
-    /// Nothing yet: the first call.
+    /// The first call.
     Start,
     /// The outcome of the transaction of [`Next::Propose`]. The view includes it.
     Settled(Result<Applied, Refused>),
@@ -45,7 +45,7 @@ pub enum Resume {
     SettledAll(Vec<Proposed>),
     /// The view has reached the revision of [`Next::WaitFor`].
     Reached,
-    /// It did not reach it in time (three seconds).
+    /// The view did not reach that revision within three seconds.
     NotReached,
     /// The result of a callout.
     Called(Result<serde_json::Value, Status>),
@@ -65,7 +65,7 @@ pub enum Proposed {
 /// The driver's next step. The machine is over after `Respond`, `List`, `Watch` and `Tunnel`.
 #[derive(Debug)]
 pub enum Next {
-    /// Answer.
+    /// Send this response.
     Respond(Response),
     /// Answer with a large list, whose pieces are written as they are taken.
     List(Box<Listing>),
@@ -73,7 +73,7 @@ pub enum Next {
     Propose(Transaction),
     /// Propose each of these for itself, never as one, and resume with [`Resume::SettledAll`] when all are settled.
     ProposeAll(Vec<Transaction>),
-    /// Ask the world, and resume with [`Resume::Called`].
+    /// Carry out the callout. Resume with [`Resume::Called`], or with [`Resume::Answered`] after webhooks.
     Call(Callout),
     /// Stream a watch.
     Watch(Box<Watcher>),
@@ -83,7 +83,7 @@ pub enum Next {
     WaitFor(Revision),
 }
 
-/// One request on its way.
+/// The state machine of one request.
 #[derive(Debug)]
 pub struct RequestMachine {
     options: Arc<ServerOptions>,

@@ -28,7 +28,7 @@ use crate::step::Step;
 pub struct Rates {
     /// Nanoseconds of processor time a second.
     pub cpu_nanos: u64,
-    /// Bytes of memory at its end.
+    /// Bytes of memory at the end of the window.
     pub memory_bytes: u64,
 }
 
@@ -48,13 +48,13 @@ pub struct ContainerRates {
 pub struct NodeUsage {
     /// The node's name.
     pub node: String,
-    /// When that was.
+    /// The end of the measured window.
     pub at: Timestamp,
-    /// Over which time.
+    /// The length of the window.
     pub window: Duration,
     /// The whole node.
     pub rates: Rates,
-    /// Its containers that ran all the time.
+    /// The containers that ran during the whole window.
     pub containers: Vec<ContainerRates>,
 }
 
@@ -90,10 +90,12 @@ pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
 
 impl Question {
     /// The answer to the client, from the nodes' reports: a list of [`NodeUsage`].
-    pub(crate) fn answer(&self, said: Value, view: &View, now: Now) -> Response {
-        let usages: Vec<NodeUsage> = match serde_json::from_value(said) {
+    pub(crate) fn answer(&self, reports: Value, view: &View, now: Now) -> Response {
+        let usages: Vec<NodeUsage> = match serde_json::from_value(reports) {
             Ok(usages) => usages,
-            Err(error) => return Status::internal(format!("what the nodes said cannot be read: {error}")).into(),
+            Err(error) => {
+                return Status::internal(format!("the nodes' usage reports cannot be decoded: {error}")).into();
+            }
         };
         let objects = if self.resource.namespaced { self.of_pods(&usages, view) } else { self.of_nodes(&usages, view) };
         let presenter = Presenter {

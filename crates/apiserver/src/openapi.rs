@@ -160,7 +160,7 @@ fn accepts_json(request: &Request) -> bool {
     accept.trim().is_empty() || clauses(accept).iter().any(|clause| json(clause.media))
 }
 
-/// The document; under its own hash it never changes, under another the right one is told.
+/// Answers with a document. A URL with its current hash is cacheable for ever, and one with another hash redirects.
 fn answer_with(request: &Request, media: &str, current: &str, body: &dyn Fn() -> Bytes) -> Response {
     let etag = format!("\"{current}\"");
     let mut headers = vec![("content-type", media.to_owned()), ("etag", etag.clone()), ("vary", "Accept".to_owned())];

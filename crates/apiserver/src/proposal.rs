@@ -31,7 +31,7 @@ pub(crate) enum Finish {
     Converted { code: u16, object: Arc<Object>, shape: Shape },
     /// The last state of an object that is gone, at the revision that took it away.
     Removed(Box<Value>),
-    /// This one.
+    /// A response that is known before the write.
     Answer(Response),
 }
 

@@ -137,7 +137,7 @@ fn alive<'a>(
     let object = view.object(&key).ok_or_else(|| format!("{key} of the token is gone"))?;
     let metadata = object.metadata();
     if metadata.uid.as_ref().is_none_or(|uid| uid.to_string() != text("uid")) {
-        return Err(format!("{key} of the token is another than it was"));
+        return Err(format!("{key} has another uid than the token names"));
     }
     let deleted = metadata.deletion_timestamp;
     if deleted.is_some_and(|deleted| deleted + LEEWAY < now) {

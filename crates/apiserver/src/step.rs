@@ -21,9 +21,9 @@ pub(crate) enum Step {
     DeleteAll(Vec<ObjectKey>, Response),
     /// Answer with a list.
     List(ListMeta, Vec<Arc<Object>>),
-    /// Ask the world, then answer.
+    /// Let the driver carry out a callout, then answer.
     Call(Callout, Box<Asked>),
-    /// Stream.
+    /// Stream a watch.
     Watch(Box<Watcher>),
     /// Join to a byte stream.
     Tunnel(TunnelSpec),

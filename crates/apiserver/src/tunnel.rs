@@ -1,6 +1,6 @@
 //! The byte streams that a request can end in, as plain data for the driver.
 
-/// Which part of a container's log.
+/// The options of a request for a container's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogOptions {
     /// Keep sending new output.
@@ -23,16 +23,16 @@ pub struct LogOptions {
     pub stream: Option<String>,
 }
 
-/// Which streams a session has.
+/// The streams of an exec or attach session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionStreams {
-    /// To the program.
+    /// Standard input.
     pub stdin: bool,
-    /// From it.
+    /// Standard output.
     pub stdout: bool,
-    /// From it; never with `tty`.
+    /// Standard error; never set together with `tty`.
     pub stderr: bool,
-    /// Whether it is a terminal.
+    /// Whether the session has a terminal.
     pub tty: bool,
 }
 
@@ -48,7 +48,7 @@ pub enum TunnelSpec {
         pod: (String, String, coracle_api::Uid),
         /// The container.
         container: String,
-        /// Which part.
+        /// The part of the log, and its format.
         options: LogOptions,
     },
     /// A port-forward session of a pod (WebSocket with SPDY inside, or WebSocket channels with `ports`).

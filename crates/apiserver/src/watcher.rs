@@ -24,7 +24,7 @@ use crate::request::options::ListOptions;
 use crate::webhook::Calls;
 use crate::{answer, error};
 
-/// At most this many events in one poll: a slow client's backlog is told in slices, so that no poll takes long.
+/// At most this many events in one poll: a slow client's backlog is sent in slices, so that no poll takes long.
 const EVENTS_MAX: usize = 256;
 /// At most about this many bytes in one poll.
 const BYTES_MAX: usize = 1 << 20;
@@ -49,7 +49,7 @@ pub struct WatchPoll {
     pub frames: Vec<Bytes>,
     /// The watch is over: end the stream after these frames.
     pub closed: bool,
-    /// Poll again at this time at the latest, even if nothing changes; it may be now, when there is more than one poll tells.
+    /// Poll again at this time at the latest, even if nothing changes; it may be now, when there is more than one poll returns.
     pub wake_at: Option<Instant>,
 }
 
@@ -68,7 +68,7 @@ pub struct Watcher {
     initial: Option<VecDeque<Arc<Object>>>,
     deadline: Instant,
     next_bookmark: Instant,
-    columns_told: bool,
+    columns_sent: bool,
     warnings: Vec<String>,
 }
 
@@ -96,7 +96,7 @@ impl Watcher {
             initial: None,
             deadline,
             next_bookmark: context.now.mono,
-            columns_told: false,
+            columns_sent: false,
             warnings: context.warnings.clone(),
         };
         watcher.next_bookmark = watcher.bookmark_after(context.now.mono);
@@ -133,35 +133,35 @@ impl Watcher {
 
     /// Returns the frames for a view's new changes.
     pub fn poll(&mut self, view: &View, now: Now) -> WatchPoll {
-        let mut told = Told::default();
+        let mut output = Output::default();
         let mut converts = false;
         if let Some(mut converter) = self.converter.take() {
-            self.tell_converted(&mut converter, view, now, &mut told);
+            self.emit_converted(&mut converter, view, now, &mut output);
             converts = converter.calls.is_waiting();
             self.converter = Some(converter);
         } else {
-            self.tell_initial(now, &mut told);
-            if told.is_full() {
+            self.emit_initial(now, &mut output);
+            if output.is_full() {
                 // Changes may follow the initial objects.
-                told.full = true;
+                output.full = true;
             } else {
-                self.tell_changes(view, now, &mut told);
+                self.emit_changes(view, now, &mut output);
             }
         }
         if now.mono >= self.deadline {
-            return WatchPoll { frames: told.frames, closed: true, wake_at: None };
+            return WatchPoll { frames: output.frames, closed: true, wake_at: None };
         }
         if converts {
-            return WatchPoll { frames: told.frames, closed: false, wake_at: Some(self.deadline) };
+            return WatchPoll { frames: output.frames, closed: false, wake_at: Some(self.deadline) };
         }
-        if !told.full && !told.closed && self.options.bookmarks && now.mono >= self.next_bookmark {
+        if !output.full && !output.closed && self.options.bookmarks && now.mono >= self.next_bookmark {
             let frame = self.bookmark(now, frame::InitialEventsEnd::No);
-            told.push(frame);
+            output.push(frame);
             self.next_bookmark = self.bookmark_after(now.mono);
         }
         let next = if self.options.bookmarks { self.deadline.min(self.next_bookmark) } else { self.deadline };
-        let wake_at = if told.full { now.mono } else { next };
-        WatchPoll { frames: told.frames, closed: told.closed, wake_at: (!told.closed).then_some(wake_at) }
+        let wake_at = if output.full { now.mono } else { next };
+        WatchPoll { frames: output.frames, closed: output.closed, wake_at: (!output.closed).then_some(wake_at) }
     }
 
     /// The next bookmark's time: in a minute, or shortly before the end where that comes first.
@@ -171,48 +171,48 @@ impl Watcher {
         if last > now { (now + BOOKMARK_EVERY).min(last) } else { self.deadline }
     }
 
-    fn tell_initial(&mut self, now: Now, told: &mut Told) {
+    fn emit_initial(&mut self, now: Now, output: &mut Output) {
         let Some(mut waiting) = self.initial.take() else { return };
         while let Some(object) = waiting.pop_front() {
             let frame = self.event("ADDED", &object, now);
-            told.push(frame);
-            if told.is_full() && !waiting.is_empty() {
-                told.full = true;
+            output.push(frame);
+            if output.is_full() && !waiting.is_empty() {
+                output.full = true;
                 self.initial = Some(waiting);
                 return;
             }
         }
         if self.options.bookmarks {
             let frame = self.bookmark(now, frame::InitialEventsEnd::Yes);
-            told.push(frame);
+            output.push(frame);
         }
     }
 
-    fn tell_changes(&mut self, view: &View, now: Now, told: &mut Told) {
+    fn emit_changes(&mut self, view: &View, now: Now, output: &mut Output) {
         if view.revision() <= self.position {
             return;
         }
         let changes = match view.changes_after(&self.resource.group_resource, self.position) {
             Ok(changes) => changes,
             Err(expired) => {
-                told.push(frame::error(&error::expired(&expired)));
-                told.closed = true;
+                output.push(frame::error(&error::expired(&expired)));
+                output.closed = true;
                 return;
             }
         };
         for change in changes {
-            // A transaction's changes are told together: a position is a revision.
-            if told.is_full() && change.revision > self.position {
-                told.full = true;
+            // A transaction's changes are sent together: a position is a revision.
+            if output.is_full() && change.revision > self.position {
+                output.full = true;
                 return;
             }
-            self.tell(&change, now, told);
+            self.emit(&change, now, output);
             self.position = change.revision;
         }
         self.position = view.revision();
     }
 
-    fn tell(&mut self, change: &Change, now: Now, told: &mut Told) {
+    fn emit(&mut self, change: &Change, now: Now, output: &mut Output) {
         let before = change.old.as_ref().filter(|object| self.takes(object));
         let after = change.new.as_ref().filter(|object| self.takes(object));
         let frame = match (before, after) {
@@ -224,7 +224,7 @@ impl Watcher {
                 self.event("DELETED", &last, now)
             }
         };
-        told.push(frame);
+        output.push(frame);
     }
 
     fn takes(&self, object: &Object) -> bool {
@@ -240,7 +240,7 @@ impl Watcher {
 
 /// The output of one poll so far.
 #[derive(Debug, Default)]
-struct Told {
+struct Output {
     frames: Vec<Bytes>,
     bytes: usize,
     /// More events wait than this poll may return.
@@ -248,7 +248,7 @@ struct Told {
     closed: bool,
 }
 
-impl Told {
+impl Output {
     fn push(&mut self, frame: Bytes) {
         self.bytes += frame.len();
         self.frames.push(frame);

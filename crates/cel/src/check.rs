@@ -13,7 +13,7 @@ mod estimate;
 mod infer;
 mod macros;
 
-use estimate::{Estimate, Place};
+use estimate::{Estimate, Origin};
 use infer::Inference;
 
 /// The identifiers that name a type.
@@ -67,7 +67,7 @@ struct Checker<'e> {
     /// The type of the first variable, which is `self` in a definition's rule.
     root: &'e Type,
     inference: Inference,
-    locals: Vec<(&'e str, Type, Place<'e>)>,
+    locals: Vec<(&'e str, Type, Origin<'e>)>,
     used: Vec<bool>,
     issues: Vec<Issue>,
     /// Parts of literals with the type that they must have after inference: the place, the expected and the actual type.
@@ -166,10 +166,11 @@ impl<'e> Checker<'e> {
     }
 
     fn name(&mut self, name: &str) -> Option<Checked<'e>> {
-        if let Some((index, (_, of, place))) = self.locals.iter().rev().enumerate().find(|(_, local)| local.0 == name) {
-            return Some(Checked { node: Node::Local(index), of: of.clone(), estimate: Estimate::at(1, *place) });
+        if let Some((index, (_, of, origin))) = self.locals.iter().rev().enumerate().find(|(_, local)| local.0 == name)
+        {
+            return Some(Checked { node: Node::Local(index), of: of.clone(), estimate: Estimate::at(1, *origin) });
         }
-        let estimate = Estimate::at(1, Place::At(self.root));
+        let estimate = Estimate::at(1, Origin::At(self.root));
         if let Some(index) = self.env.inputs.iter().position(|input| input.name == name) {
             self.used[index] = true;
             return Some(Checked { node: Node::Input(index), of: self.env.inputs[index].of.clone(), estimate });
@@ -190,7 +191,8 @@ impl<'e> Checker<'e> {
         let Some((index, of)) = self.env.composed.as_ref().and_then(|composed| composed.by_name.get(name)) else {
             return self.report(at, format!("undefined field '{name}'"));
         };
-        let variable = Checked { node: Node::Composed(*index), of: of.clone(), estimate: Estimate::at(2, Place::Lost) };
+        let variable =
+            Checked { node: Node::Composed(*index), of: of.clone(), estimate: Estimate::at(2, Origin::Lost) };
         match access {
             Access::Value => variable,
             Access::Optional => self.apply("optional.of", false, vec![variable], at),
@@ -212,12 +214,12 @@ impl<'e> Checker<'e> {
             Kind::Object(_) | Kind::Dyn | Kind::Error | Kind::Parameter(_) => (field, 0, Type::DYN),
             _ => return self.report(at, format!("type '{}' does not support field selection", target.short_name())),
         };
-        let (cost, place) = match access {
-            Access::Presence => (0, Place::Computed),
-            Access::Optional => (1, Place::Computed),
+        let (cost, origin) = match access {
+            Access::Presence => (0, Origin::Computed),
+            Access::Optional => (1, Origin::Computed),
             Access::Value => (
                 u64::from(matches!(operand.of.kind, Kind::Object(_) | Kind::Map(_))),
-                operand.estimate.place.step(self.root, |of| of.property(field).or(of.element())),
+                operand.estimate.origin.step(self.root, |of| of.property(field).or(of.element())),
             ),
         };
         let of = match access {
@@ -226,6 +228,6 @@ impl<'e> Checker<'e> {
             _ => of,
         };
         let node = Node::Select(Box::new(Select { operand: operand.node, field: field.into(), hint, access }));
-        Checked { node, of, estimate: Estimate::at(operand.estimate.cost.saturating_add(cost), place) }
+        Checked { node, of, estimate: Estimate::at(operand.estimate.cost.saturating_add(cost), origin) }
     }
 }

@@ -68,13 +68,13 @@ impl ResourceAttributes<'_> {
 /// A decision, and why.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether it may be done.
+    /// Whether the request is allowed.
     pub allowed: bool,
     /// The grant that allows the request, or an evaluation error; often empty.
     pub reason: String,
 }
 
-/// Decides, and remembers the roles of the newest view between requests.
+/// The RBAC and node authorizer. It keeps an index of the newest roles and bindings between requests.
 #[derive(Debug, Default)]
 pub struct Authorizer(Derived<Index, 4>);
 

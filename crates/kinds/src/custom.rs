@@ -13,7 +13,7 @@ use coracle_base::Now;
 use serde_json::Value;
 
 use self::json_path::JsonPath;
-use self::node::{Node, Place};
+use self::node::{LazyPath, Node};
 use self::rule::Compiler;
 pub use self::scale::ScalePaths;
 use crate::rules::{Cell, Column, Generation, Row, Rules, selectable};
@@ -108,10 +108,10 @@ impl Strategy for CustomStrategy {
         let mut causes = match (subresource, self.root.properties.get("status").zip(object.get("status"))) {
             ("status", Some((node, status))) => {
                 let old = old.and_then(|old| old.get("status"));
-                validate::value(node, status, old, &Place::Field(&Place::Root, "status"))
+                validate::value(node, status, old, &LazyPath::Field(&LazyPath::Root, "status"))
             }
             ("status", None) => Vec::new(),
-            _ => validate::value(&self.root, object, old, &Place::Root),
+            _ => validate::value(&self.root, object, old, &LazyPath::Root),
         };
         if let Some(scale) = &self.scale {
             causes.extend(scale.validate(object, subresource));

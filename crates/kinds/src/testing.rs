@@ -30,12 +30,12 @@ impl World {
     /// Puts an object into the state.
     #[track_caller]
     pub(crate) fn with(self, resource: &GroupResource, object: Value) -> Self {
-        self.with_settled(resource, object, Vec::new())
+        self.with_allocations(resource, object, Vec::new())
     }
 
     /// Stores an object with its deferred operations.
     #[track_caller]
-    pub(crate) fn with_settled(
+    pub(crate) fn with_allocations(
         mut self,
         resource: &GroupResource,
         object: Value,
@@ -91,7 +91,7 @@ impl World {
         self.context("", |context| rules.validate_delete(context, object))
     }
 
-    /// The deferred_ops of a write.
+    /// The deferred operations of a write.
     pub(crate) fn deferred_ops(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
         self.context("", |context| rules.deferred_ops(context, object, old))
     }

@@ -324,7 +324,7 @@ pub struct UpdateOptions<'a> {
     pub api_version: &'a str,
     /// The subresource that is written, empty for the object itself.
     pub subresource: &'a str,
-    /// When it is written; kept to the second.
+    /// The time of the write, which is recorded in whole seconds.
     pub time: Timestamp,
     /// Whether the resource has `/status`, so that `status` is not changed by a write to the object itself.
     pub status_subresource: bool,

@@ -340,7 +340,7 @@ impl Sweep {
         has_lost.then(|| item.patch("ownerReferences", json!(kept)))
     }
 
-    /// Removes the finalizer of an owner whose dependents are settled. That takes complete lists.
+    /// Removes the finalizer of an owner whose dependents are deleted or orphaned. That takes complete lists.
     fn release(&self, item: &Item, owners: &BTreeMap<&Uid, bool>) -> Option<Request> {
         let (finalizer, uid) = (waits(&item.metadata)?, item.metadata.uid.as_ref()?);
         let is_held = match finalizer {

@@ -11,17 +11,17 @@ use crate::request::path::{ResourcePath, Target};
 /// How much of a request is recorded.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Nothing.
+    /// The request is not recorded.
     None,
     /// The user, time, verb, object and result, without bodies.
     Metadata,
     /// The request's body too.
     Request,
-    /// The answer's too.
+    /// The response's body too.
     RequestResponse,
 }
 
-/// How far a request has come.
+/// The stage of a request at which an event is written.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 pub enum Stage {
     /// The request has arrived and is not handled yet.
@@ -30,7 +30,7 @@ pub enum Stage {
     ResponseStarted,
     /// The response is complete.
     ResponseComplete,
-    /// A defect ended it.
+    /// The handler panicked.
     Panic,
 }
 

@@ -19,7 +19,7 @@ const ROUND_MAX: usize = 512;
 
 /// An object that is to be deleted.
 #[derive(Debug)]
-struct Doomed {
+struct Deletion {
     key: ObjectKey,
     retries: Retries,
 }
@@ -28,14 +28,14 @@ struct Doomed {
 #[derive(Debug)]
 pub(super) struct Collection {
     routed: Routed,
-    left: VecDeque<Doomed>,
-    proposed: Vec<Doomed>,
+    left: VecDeque<Deletion>,
+    proposed: Vec<Deletion>,
     response: Response,
 }
 
 impl Collection {
     pub(super) fn new(routed: Routed, keys: Vec<ObjectKey>, response: Response) -> Self {
-        let left = keys.into_iter().map(|key| Doomed { key, retries: Retries::default() }).collect();
+        let left = keys.into_iter().map(|key| Deletion { key, retries: Retries::default() }).collect();
         Self { routed, left, proposed: Vec::new(), response }
     }
 
@@ -43,25 +43,25 @@ impl Collection {
     pub(super) fn next(&mut self, run: &mut Run<'_>) -> Result<Vec<Transaction>, Status> {
         let mut transactions = Vec::new();
         while transactions.len() < ROUND_MAX
-            && let Some(doomed) = self.left.pop_front()
+            && let Some(deletion) = self.left.pop_front()
         {
-            let outcome = delete_one(&mut self.routed.context(run), &doomed.key);
+            let outcome = delete_one(&mut self.routed.context(run), &deletion.key);
             if run.calls.is_waiting() && transactions.is_empty() {
                 // The same object comes first when the webhooks have answered.
-                self.left.push_front(doomed);
+                self.left.push_front(deletion);
                 return outcome.map(|_| transactions);
             }
             run.calls.forget();
             match outcome {
                 Ok(Some(proposal)) => {
                     transactions.push(proposal.transaction);
-                    self.proposed.push(doomed);
+                    self.proposed.push(deletion);
                 }
                 Ok(None) => {}
                 Err(status) if transactions.is_empty() => return Err(status),
                 // The earlier objects go first. This one is refused again in its turn.
                 Err(_) => {
-                    self.left.push_front(doomed);
+                    self.left.push_front(deletion);
                     break;
                 }
             }
@@ -73,22 +73,22 @@ impl Collection {
     pub(super) fn settled(&mut self, now: Instant, outcomes: Vec<Proposed>) -> Result<(), Status> {
         let proposed = std::mem::take(&mut self.proposed);
         assert_eq!(proposed.len(), outcomes.len(), "each transaction has one outcome");
-        for (doomed, outcome) in proposed.into_iter().zip(outcomes) {
+        for (deletion, outcome) in proposed.into_iter().zip(outcomes) {
             match outcome {
                 Proposed::Settled(Ok(_)) => {}
-                Proposed::Settled(Err(refused)) => self.refused(now, doomed, refused)?,
+                Proposed::Settled(Err(refused)) => self.refused(now, deletion, refused)?,
                 Proposed::Unsettled(status) => return Err(status),
             }
         }
         Ok(())
     }
 
-    fn refused(&mut self, now: Instant, mut doomed: Doomed, refused: Refused) -> Result<(), Status> {
-        if doomed.retries.allow(now, &doomed.key, false, &refused) {
-            self.left.push_back(doomed);
+    fn refused(&mut self, now: Instant, mut deletion: Deletion, refused: Refused) -> Result<(), Status> {
+        if deletion.retries.allow(now, &deletion.key, false, &refused) {
+            self.left.push_back(deletion);
             return Ok(());
         }
-        Err(error::refused(self.routed.resource(), &doomed.key, refused))
+        Err(error::refused(self.routed.resource(), &deletion.key, refused))
     }
 
     /// The answer, once nothing is left.

@@ -146,7 +146,7 @@ pub(crate) fn value_of(context: &Context<'_>, object: &Arc<Object>) -> Value {
     object.value(Some(&context.resource.gvk))
 }
 
-/// `NamespaceLifecycle`: the namespace is there and not going away. Gives its key.
+/// `NamespaceLifecycle`: the namespace is there and not terminating. Gives its key.
 fn check_namespace_is_there(context: &Context<'_>, value: &Value) -> Result<Option<ObjectKey>, Status> {
     if !context.resource.namespaced {
         return Ok(None);

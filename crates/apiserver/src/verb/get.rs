@@ -15,10 +15,10 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
     if let Some(step) = at_least(context, revision.unwrap_or_default())? {
         return Ok(step);
     }
-    let made_up = context.heartbeats.lease(context.view, &context.key());
-    let made_up = made_up
+    let synthetic = context.heartbeats.lease(context.view, &context.key());
+    let synthetic = synthetic
         .or_else(|| derived::objects(context, context.view).into_iter().find(|entry| *entry.key() == context.key()));
-    let object = current(context).or_else(|status| made_up.ok_or(status))?;
+    let object = current(context).or_else(|status| synthetic.ok_or(status))?;
     Ok(Step::Respond(context.presenter().object(200, &object)))
 }
 

@@ -49,8 +49,8 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
     let limit = if options.limit == 0 { usize::MAX } else { options.limit };
     let mut objects: Vec<Arc<Object>> = Vec::new();
     let mut more = false;
-    let mut made_up = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
-    made_up.extend(crate::derived::objects(context, view));
+    let mut synthetic = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
+    synthetic.extend(crate::derived::objects(context, view));
     let mut presented: Vec<Arc<Object>>;
     let mut found = candidates(context, options, view, namespace, after);
     // A field selector sees a custom object as the client does: converted, and with the current defaults.
@@ -59,9 +59,9 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         context.present(&mut presented)?;
         found = Box::new(presented.iter());
     }
-    if !made_up.is_empty() {
+    if !synthetic.is_empty() {
         let behind = |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
-        let mut all: Vec<_> = found.chain(made_up.iter().filter(|object| behind(object.key()))).collect();
+        let mut all: Vec<_> = found.chain(synthetic.iter().filter(|object| behind(object.key()))).collect();
         all.sort_by(|a, b| a.key().cmp(b.key()));
         found = Box::new(all.into_iter());
     }
@@ -82,8 +82,8 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         meta.continue_token = Token::encode(view.revision(), namespace, last_namespace, last_name);
         if !options.selects() {
             let (resource, last) = (&context.resource.group_resource, (last_namespace, last_name));
-            let made_up = made_up.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
-            meta.remaining = view.list_after(resource, namespace, last).count() + made_up.count();
+            let synthetic = synthetic.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
+            meta.remaining = view.list_after(resource, namespace, last).count() + synthetic.count();
         }
     }
     Ok(Page { meta, objects })

@@ -173,7 +173,7 @@ fn raise_generation(context: &Context<'_>, value: &mut Value, before: &Value) {
     }
 }
 
-/// An object that is going away is gone once nothing holds it: no finalizer, no grace.
+/// An object that is terminating is gone once nothing holds it: no finalizer, no grace.
 ///
 /// A Namespace is also held by its `spec.finalizers`.
 fn removes(value: &Value) -> bool {

@@ -6,7 +6,7 @@ use coracle_api::{Object, Revision, Status};
 use coracle_base::Now;
 use coracle_store::{Change, View};
 
-use super::{BYTES_MAX, EVENTS_MAX, Told, Watcher, frame};
+use super::{BYTES_MAX, EVENTS_MAX, Output, Watcher, frame};
 use crate::custom::Custom;
 use crate::error;
 use crate::webhook::{Calls, WebhookCall, WebhookOutcome};
@@ -33,22 +33,28 @@ impl Watcher {
         }
     }
 
-    /// Tells one batch of changes. The watch ends once its definition has changed, and the client resumes under the new one.
-    pub(super) fn tell_converted(&mut self, converter: &mut Converter, view: &View, now: Now, told: &mut Told) {
+    /// Sends one batch of changes. The watch ends once its definition has changed, and the client resumes under the new one.
+    pub(super) fn emit_converted(&mut self, converter: &mut Converter, view: &View, now: Now, output: &mut Output) {
         if converter.calls.is_waiting() {
             return;
         }
-        if let Err(status) = self.tell_batch(converter, view, now, told) {
-            told.push(frame::error(&status));
-            told.closed = true;
+        if let Err(status) = self.emit_batch(converter, view, now, output) {
+            output.push(frame::error(&status));
+            output.closed = true;
         }
     }
 
-    fn tell_batch(&mut self, converter: &mut Converter, view: &View, now: Now, told: &mut Told) -> Result<(), Status> {
+    fn emit_batch(
+        &mut self,
+        converter: &mut Converter,
+        view: &View,
+        now: Now,
+        output: &mut Output,
+    ) -> Result<(), Status> {
         let Converter { custom, calls, waiting } = converter;
-        // The old schema would prune new fields. The deletions before the end of a definition are still told.
+        // The old schema would prune new fields. The deletions before the end of a definition are still sent.
         if custom.is_outdated(view) && view.object(custom.definition.object.key()).is_some() {
-            told.closed = true;
+            output.closed = true;
             return Ok(());
         }
         let (stored, position) = waiting.take().map_or_else(|| self.next_batch(view), Ok)?;
@@ -63,14 +69,14 @@ impl Watcher {
         calls.forget();
         presented?;
         for change in &changes {
-            self.tell(change, now, told);
+            self.emit(change, now, output);
         }
         self.position = position;
         if self.initial.as_ref().is_some_and(std::collections::VecDeque::is_empty) {
-            self.tell_initial(now, told);
+            self.emit_initial(now, output);
         }
-        told.full = self.initial.is_some() || self.position < view.revision();
-        told.closed = !told.full && custom.is_outdated(view);
+        output.full = self.initial.is_some() || self.position < view.revision();
+        output.closed = !output.full && custom.is_outdated(view);
         Ok(())
     }
 

@@ -23,9 +23,9 @@ impl Watcher {
             Form::Object => self.presenter(now).write_whole(object, Some(&self.resource.gvk), &mut out),
             Form::Partial => write_partial(object, &mut out),
             Form::Table => {
-                let columns = !self.columns_told;
+                let columns = !self.columns_sent;
                 self.presenter(now).write_event_table(object, columns, &mut out);
-                self.columns_told = true;
+                self.columns_sent = true;
             }
         }
         end(out)

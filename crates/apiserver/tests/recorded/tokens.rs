@@ -95,7 +95,7 @@ fn a_token_ends_with_its_time_its_pod_and_its_account() {
     create_pod(&mut server, "web");
     assert_eq!(
         holds(&mut server, &of_pod),
-        "[invalid bearer token, pods default/web of the token is another than it was]"
+        "[invalid bearer token, pods default/web has another uid than the token names]"
     );
     assert_eq!(holds(&mut server, &long), Value::Null);
     server.ok(Method::Delete, "/api/v1/namespaces/default/serviceaccounts/default", Value::Null);

@@ -12,7 +12,7 @@ use crate::value::Val;
 
 /// The node of the schema that an expression stands for.
 #[derive(Clone, Copy, Default)]
-pub(super) enum Place<'e> {
+pub(super) enum Origin<'e> {
     #[default]
     Computed,
     At(&'e Type),
@@ -20,7 +20,7 @@ pub(super) enum Place<'e> {
     Lost,
 }
 
-impl<'e> Place<'e> {
+impl<'e> Origin<'e> {
     pub(super) fn step(self, root: &'e Type, down: impl FnOnce(&'e Type) -> Option<&'e Type>) -> Self {
         match self {
             Self::Computed => Self::At(root),
@@ -33,7 +33,7 @@ impl<'e> Place<'e> {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Estimate<'e> {
     pub(super) cost: u64,
-    pub(super) place: Place<'e>,
+    pub(super) origin: Origin<'e>,
     /// The size at most, where the expression itself bounds it.
     pub(super) size: Option<u64>,
     /// The same for the items of a list or the values of a map.
@@ -41,13 +41,13 @@ pub(super) struct Estimate<'e> {
 }
 
 impl<'e> Estimate<'e> {
-    pub(super) fn at(cost: u64, place: Place<'e>) -> Self {
-        Self { cost, place, ..Self::default() }
+    pub(super) fn at(cost: u64, origin: Origin<'e>) -> Self {
+        Self { cost, origin, ..Self::default() }
     }
 
     /// The cost of these operands, and `cost` more.
     pub(super) fn sum(cost: u64, operands: &[Checked<'_>]) -> Self {
-        Self::at(operands.iter().fold(cost, |sum, operand| sum.saturating_add(operand.estimate.cost)), Place::Computed)
+        Self::at(operands.iter().fold(cost, |sum, operand| sum.saturating_add(operand.estimate.cost)), Origin::Computed)
     }
 }
 
@@ -60,16 +60,16 @@ fn is_scalar(of: &Type) -> bool {
 
 impl Checked<'_> {
     pub(super) fn size_max(&self) -> u64 {
-        self.estimate.size.unwrap_or_else(|| match self.estimate.place {
-            Place::At(of) => of.size_max,
+        self.estimate.size.unwrap_or_else(|| match self.estimate.origin {
+            Origin::At(of) => of.size_max,
             _ if is_scalar(&self.of) => 1,
             _ => u64::MAX,
         })
     }
 
     fn element_size_max(&self) -> u64 {
-        match self.estimate.place {
-            Place::At(of) => of.element().map_or(u64::MAX, |element| element.size_max),
+        match self.estimate.origin {
+            Origin::At(of) => of.element().map_or(u64::MAX, |element| element.size_max),
             _ => self.estimate.element_size.unwrap_or(u64::MAX),
         }
     }
@@ -95,7 +95,7 @@ pub(super) fn call<'e>(classes: &[Cost], operands: &[Checked<'e>], root: &'e Typ
     }
     let mut estimate = Estimate { size, ..Estimate::sum(cost, operands) };
     if classes.contains(&Cost::Index) {
-        estimate.place = operands[0].estimate.place.step(root, Type::element);
+        estimate.origin = operands[0].estimate.origin.step(root, Type::element);
     } else if classes.contains(&Cost::Append) || classes.contains(&Cost::Identity) {
         estimate.element_size = larger_element(&operands[0], &operands[operands.len() - 1]);
     }
@@ -141,7 +141,7 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
 pub(super) fn conditional<'e>(condition: &Checked<'e>, then: &Checked<'e>, otherwise: &Checked<'e>) -> Estimate<'e> {
     Estimate {
         cost: condition.estimate.cost.saturating_add(then.estimate.cost.max(otherwise.estimate.cost)),
-        place: Place::Computed,
+        origin: Origin::Computed,
         size: Some(then.size_max().max(otherwise.size_max())),
         element_size: larger_element(then, otherwise),
     }
@@ -161,7 +161,7 @@ pub(super) fn comprehension<'e>(kind: Macro, range: &Checked<'e>, parts: &[Check
     let cost = Estimate::sum(kind.cost_of_step(), parts).cost.saturating_mul(turns);
     Estimate {
         cost: cost.saturating_add(once).saturating_add(range.estimate.cost),
-        place: Place::Computed,
+        origin: Origin::Computed,
         size: Some(size),
         element_size: parts.last().filter(|_| kind == Macro::List).map(Checked::size_max),
     }

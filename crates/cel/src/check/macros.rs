@@ -1,6 +1,6 @@
 //! Checks the macros that bind variables: the comprehensions with one or two variables, `sortBy`, `optMap` and `optFlatMap`.
 
-use super::estimate::{self, Place};
+use super::estimate::{self, Origin};
 use super::{Checked, Checker};
 use crate::Type;
 use crate::node::{Comprehension, Literal, Macro, Node};
@@ -49,7 +49,7 @@ impl<'e> Checker<'e> {
     /// `cel.bind(name, value, body)`.
     pub(super) fn local(&mut self, name: &'e str, value: &'e Expr<'e>, body: &'e Expr<'e>) -> Checked<'e> {
         let value = self.check(value);
-        self.locals.push((name, value.of, value.estimate.place));
+        self.locals.push((name, value.of, value.estimate.origin));
         let mut body = self.check(body);
         self.locals.pop();
         body.estimate.cost = body.estimate.cost.saturating_add(value.estimate.cost);
@@ -86,14 +86,15 @@ impl<'e> Checker<'e> {
         if !names[1].is_empty() && names[0] == names[1] {
             self.report(exprs[1].at, format!("duplicate variable name: {}", names[1]));
         }
-        let place = range.estimate.place;
-        let key_place = place.step(self.root, |of| of.arguments().first().filter(|_| matches!(of.kind, Kind::Map(_))));
-        let value_place = if is_for_optional { Place::Computed } else { place.step(self.root, Type::element) };
-        let (first, second) = ((names[0], key.clone(), key_place), (names[exprs.len() - 1], value, value_place));
+        let origin = range.estimate.origin;
+        let key_origin =
+            origin.step(self.root, |of| of.arguments().first().filter(|_| matches!(of.kind, Kind::Map(_))));
+        let value_origin = if is_for_optional { Origin::Computed } else { origin.step(self.root, Type::element) };
+        let (first, second) = ((names[0], key.clone(), key_origin), (names[exprs.len() - 1], value, value_origin));
         self.locals.extend(match range.of.kind {
             _ if exprs.len() == 2 => [first, second],
-            Kind::Map(_) => [("", Type::DYN, Place::Lost), first],
-            _ => [("", Type::DYN, Place::Lost), second],
+            Kind::Map(_) => [("", Type::DYN, Origin::Lost), first],
+            _ => [("", Type::DYN, Origin::Lost), second],
         });
         key
     }

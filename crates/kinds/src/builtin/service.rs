@@ -83,7 +83,7 @@ impl Strategy for ServiceStrategy {
             let address = spec["clusterIP"].clone();
             set(spec, "clusterIPs", vec![address]);
         }
-        families::settle(object)?;
+        families::assign(object)?;
         allocation::check(context, object, None)
     }
 
@@ -98,7 +98,7 @@ impl Strategy for ServiceStrategy {
         if text(spec, "type") != "LoadBalancer" {
             set(&mut object["status"], "loadBalancer", json!({}));
         }
-        families::settle(object)?;
+        families::assign(object)?;
         allocation::check(context, object, Some(old))
     }
 

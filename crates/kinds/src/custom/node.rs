@@ -227,14 +227,14 @@ impl Node {
     /// Visits each child of a value that has a schema, with its counterpart in the old value.
     ///
     /// Only the items of a map list have counterparts: Kubernetes does not correlate the items of other lists.
-    pub(super) fn each_child(&self, value: &Value, old: Option<&Value>, at: &Place<'_>, visit: &mut Visit<'_>) {
+    pub(super) fn each_child(&self, value: &Value, old: Option<&Value>, at: &LazyPath<'_>, visit: &mut Visit<'_>) {
         match (value, &self.element) {
             (Value::Object(map), _) => {
                 for (name, value) in map {
                     let (child, at) = match (self.properties.get(name), &self.element) {
-                        (Some(property), _) => (property, Place::Field(at, name)),
+                        (Some(property), _) => (property, LazyPath::Field(at, name)),
                         (None, Some(element)) => {
-                            (&**element, Place::Key(at, &name[..name.floor_char_boundary(KEY_BYTES_MAX)]))
+                            (&**element, LazyPath::Key(at, &name[..name.floor_char_boundary(KEY_BYTES_MAX)]))
                         }
                         (None, None) => continue,
                     };
@@ -250,7 +250,7 @@ impl Node {
                 }
                 for (index, item) in list.iter().enumerate() {
                     let old = old.and_then(|_| unpaired.get_mut(&self.identity(item))?.pop());
-                    visit(element, item, old, &Place::Index(at, index));
+                    visit(element, item, old, &LazyPath::Index(at, index));
                 }
             }
             _ => {}
@@ -258,19 +258,19 @@ impl Node {
     }
 }
 
-/// Takes a schema, a value, the old value and their place.
-pub(super) type Visit<'a> = dyn FnMut(&Node, &Value, Option<&Value>, &Place<'_>) + 'a;
+/// Takes a schema, a value, the old value and their path.
+pub(super) type Visit<'a> = dyn FnMut(&Node, &Value, Option<&Value>, &LazyPath<'_>) + 'a;
 
-/// The place of a value, as a list on the stack. Only an error turns it into text.
+/// The path of a value, as a list on the stack. Only an error turns it into text.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Place<'a> {
+pub(crate) enum LazyPath<'a> {
     Root,
-    Field(&'a Place<'a>, &'a str),
-    Key(&'a Place<'a>, &'a str),
-    Index(&'a Place<'a>, usize),
+    Field(&'a LazyPath<'a>, &'a str),
+    Key(&'a LazyPath<'a>, &'a str),
+    Index(&'a LazyPath<'a>, usize),
 }
 
-impl Place<'_> {
+impl LazyPath<'_> {
     /// The path with the keys of maps in brackets, below `root`.
     pub(crate) fn below(&self, root: &FieldPath) -> FieldPath {
         match self {
@@ -311,7 +311,7 @@ mod tests {
         let old = json!([{"k": "a", "v": 1}, {"k": "a", "v": 2}]);
         let new = json!([{"k": "a"}, {"k": "a"}, {"k": "a"}]);
         let mut found = Vec::new();
-        node.each_child(&new, Some(&old), &Place::Root, &mut |_, _, old, _| {
+        node.each_child(&new, Some(&old), &LazyPath::Root, &mut |_, _, old, _| {
             found.push(old.and_then(|old| old["v"].as_i64()));
         });
         assert_eq!(found, [Some(1), Some(2), None]);

@@ -10,7 +10,7 @@ use coracle_api::schema::ListType;
 use coracle_cel::{Env, Error, Input, Program, Type};
 use serde_json::Value;
 
-use super::node::{Node, Place, element_of};
+use super::node::{LazyPath, Node, element_of};
 use super::validate::CAUSES_MAX;
 use crate::validation::field::{Causes, FieldPath, Shown, field_cause, forbidden_cause, invalid_cause, required_cause};
 
@@ -50,13 +50,13 @@ pub(crate) struct Compiler {
 /// The facts about a node that come from its ancestors.
 #[derive(Clone, Copy)]
 struct Scope<'a> {
-    at: &'a Place<'a>,
+    at: &'a LazyPath<'a>,
     /// Its CEL type, where an ancestor has derived it already.
     of: Option<&'a Type>,
     /// How many values of it an object has at most; `None` below an unbounded list or map.
     cardinality: Option<u64>,
     /// The outermost list above it whose items have no counterparts in the old object.
-    uncorrelated: Option<&'a Place<'a>>,
+    uncorrelated: Option<&'a LazyPath<'a>>,
 }
 
 impl Compiler {
@@ -64,7 +64,7 @@ impl Compiler {
     pub(crate) fn root(&mut self, schema: &Value, path: &FieldPath) -> Node {
         let mut node = Node::of(schema);
         self.root = path.clone();
-        self.walk(&mut node, schema, Scope { at: &Place::Root, of: None, cardinality: Some(1), uncorrelated: None });
+        self.walk(&mut node, schema, Scope { at: &LazyPath::Root, of: None, cardinality: Some(1), uncorrelated: None });
         if self.total > SCHEMA_COST_MAX {
             self.expensive.sort_by_key(|(cost, _)| Reverse(*cost));
             for (_, path) in self.expensive.iter().take(4) {
@@ -79,7 +79,7 @@ impl Compiler {
 
     fn walk(&mut self, node: &mut Node, schema: &Value, scope: Scope<'_>) {
         let declared = items(schema, VALIDATIONS);
-        let is_resource = matches!(scope.at, Place::Root) || schema["x-kubernetes-embedded-resource"] == true;
+        let is_resource = matches!(scope.at, LazyPath::Root) || schema["x-kubernetes-embedded-resource"] == true;
         let own = (scope.of.is_none() && !declared.is_empty()).then(|| Type::of_schema(schema, is_resource)).flatten();
         let scope = Scope { of: scope.of.or(own.as_ref()), ..scope };
         for (index, rule) in declared.iter().enumerate() {
@@ -89,17 +89,17 @@ impl Compiler {
             }
         }
         node.has_rules = !declared.is_empty();
-        let properties = Place::Field(scope.at, "properties");
+        let properties = LazyPath::Field(scope.at, "properties");
         for (name, child) in &mut node.properties {
             let of = scope.of.and_then(|of| of.property(name));
-            self.walk(child, &schema["properties"][name], Scope { at: &Place::Key(&properties, name), of, ..scope });
+            self.walk(child, &schema["properties"][name], Scope { at: &LazyPath::Key(&properties, name), of, ..scope });
             node.has_rules |= child.has_rules;
         }
         if let (Some(child), Some((keyword, element))) = (&mut node.element, element_of(schema)) {
             let most = schema[if keyword == "items" { "maxItems" } else { "maxProperties" }].as_u64();
             let correlates = keyword != "items" || matches!(node.list_type, ListType::Map(_));
             let inner = Scope {
-                at: &Place::Field(scope.at, keyword),
+                at: &LazyPath::Field(scope.at, keyword),
                 of: scope.of.and_then(Type::element),
                 cardinality: scope.cardinality.zip(most).map(|(outer, most)| outer.saturating_mul(most)),
                 uncorrelated: scope.uncorrelated.or((!correlates).then_some(scope.at)),
@@ -204,7 +204,7 @@ pub(crate) fn resolve<'a>(mut schema: &'a Value, mut rest: &str) -> Result<(Fiel
 /// The errors of all rules at and below a node. Subtracts their cost from `budget`.
 pub(crate) fn evaluate(node: &Node, value: &Value, old: Option<&Value>, budget: &mut u64) -> Vec<Cause> {
     let mut evaluation = Evaluation { causes: Vec::new(), budget, stopped: false };
-    evaluation.walk(node, value, old, &Place::Root, false);
+    evaluation.walk(node, value, old, &LazyPath::Root, false);
     evaluation.causes
 }
 
@@ -215,7 +215,7 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
-    fn walk(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &Place<'_>, unchanged: bool) {
+    fn walk(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &LazyPath<'_>, unchanged: bool) {
         if !node.has_rules || value.is_null() || self.stopped {
             return;
         }
@@ -242,7 +242,14 @@ impl Evaluation<'_> {
         result
     }
 
-    fn run(&mut self, rule: &Rule, node: &Node, value: &Value, inputs: &[Input<'_>], at: &Place<'_>) -> Option<Cause> {
+    fn run(
+        &mut self,
+        rule: &Rule,
+        node: &Node,
+        value: &Value,
+        inputs: &[Input<'_>],
+        at: &LazyPath<'_>,
+    ) -> Option<Cause> {
         let name = || rule.declared["message"].as_str().unwrap_or(text(&rule.declared, "rule")).trim();
         let why = match rule.program.as_ref().map(|program| self.eval(program, inputs)) {
             Ok(Ok(Value::Bool(true))) => return None,
@@ -262,7 +269,7 @@ impl Evaluation<'_> {
         Some(invalid_cause(&at.path().to_string(), &node.kind.into(), &why))
     }
 
-    fn violation(&mut self, rule: &Rule, value: &Value, inputs: &[Input<'_>], at: &Place<'_>) -> Cause {
+    fn violation(&mut self, rule: &Rule, value: &Value, inputs: &[Input<'_>], at: &LazyPath<'_>) -> Cause {
         let computed = rule.message.as_ref().and_then(|program| self.eval(program, inputs).ok()).unwrap_or_default();
         let is_usable = |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
         let why = match computed.as_str().map(str::trim).filter(is_usable).or(rule.declared["message"].as_str()) {

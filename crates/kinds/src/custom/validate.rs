@@ -10,7 +10,7 @@ use coracle_api::schema::ListType;
 use coracle_api::{Cause, GroupVersion};
 use serde_json::{Number, Value, json};
 
-use super::node::{INT_OR_STRING, Keyword, Node, Place};
+use super::node::{INT_OR_STRING, Keyword, LazyPath, Node};
 use crate::validation::field::{field_cause, invalid_cause, not_supported_cause, required_cause};
 use crate::validation::meta::{self, Finalizers, Scope};
 use crate::validation::name::{NameRule, dns_1035_label};
@@ -22,7 +22,7 @@ pub(crate) const CAUSES_MAX: usize = 100;
 const WORK_MAX: usize = 20_000_000;
 
 /// The errors of a value at a place. `old` is the value before an update.
-pub(crate) fn value(node: &Node, value: &Value, old: Option<&Value>, at: &Place<'_>) -> Vec<Cause> {
+pub(crate) fn value(node: &Node, value: &Value, old: Option<&Value>, at: &LazyPath<'_>) -> Vec<Cause> {
     let mut validator = Validator::default();
     validator.check(node, value, old, at);
     if validator.work > WORK_MAX {
@@ -56,7 +56,7 @@ impl Validator {
         }
     }
 
-    fn invalid(&mut self, at: &Place<'_>, value: &Value, why: &str) {
+    fn invalid(&mut self, at: &LazyPath<'_>, value: &Value, why: &str) {
         let path = at.dotted();
         self.push(invalid_cause(&path, value, &format!("{path} in body {why}")));
     }
@@ -66,13 +66,13 @@ impl Validator {
         self.push(invalid_cause("", &"".into(), why));
     }
 
-    fn mistyped(&mut self, at: &Place<'_>, wanted: &str, found: &str) {
+    fn mistyped(&mut self, at: &LazyPath<'_>, wanted: &str, found: &str) {
         let path = at.dotted();
         let message = format!("Invalid value: {found:?}: {path} in body must be of type {wanted}: {found:?}");
         self.push(field_cause("FieldValueTypeInvalid", &path, message));
     }
 
-    fn check(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &Place<'_>) {
+    fn check(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &LazyPath<'_>) {
         let children = value.as_array().map(Vec::len).or(value.as_object().map(serde_json::Map::len));
         self.work += 1 + children.unwrap_or(0) + node.keywords.len() * (1 + value.as_str().map_or(0, str::len) / 4);
         if self.is_done() || old == Some(value) {
@@ -118,7 +118,7 @@ impl Validator {
         }
     }
 
-    fn keyword(&mut self, keyword: &Keyword, value: &Value, at: &Place<'_>) {
+    fn keyword(&mut self, keyword: &Keyword, value: &Value, at: &LazyPath<'_>) {
         let plural = |count: usize| if count == 1 { "" } else { "s" };
         let too_many = |count: usize, most: usize| {
             let message = format!("Too many: {count}: must have at most {most} item{}", plural(most));
@@ -181,7 +181,7 @@ impl Validator {
             (Keyword::Required(names), Value::Object(map)) => {
                 self.work += names.len();
                 for name in names.iter().filter(|name| !map.contains_key(*name)).take(CAUSES_MAX) {
-                    self.push(required_cause(&Place::Field(at, name).dotted(), ""));
+                    self.push(required_cause(&LazyPath::Field(at, name).dotted(), ""));
                 }
             }
             (Keyword::EmbeddedResource, Value::Object(_)) => self.embedded_resource(value, at),
@@ -189,7 +189,7 @@ impl Validator {
         }
     }
 
-    fn enumeration(&mut self, values: &[Value], value: &Value, at: &Place<'_>) {
+    fn enumeration(&mut self, values: &[Value], value: &Value, at: &LazyPath<'_>) {
         self.work += values.len();
         if values.contains(value) {
             return;
@@ -202,7 +202,7 @@ impl Validator {
     }
 
     /// `anyOf`, `oneOf`, `allOf` and `not`. Their branches do not ratchet.
-    fn junctor(&mut self, keyword: &Keyword, nodes: &[Node], value: &Value, at: &Place<'_>) {
+    fn junctor(&mut self, keyword: &Keyword, nodes: &[Node], value: &Value, at: &LazyPath<'_>) {
         let before = std::mem::take(&mut self.causes);
         let (mut valid, mut nearest) = (0, Vec::new());
         for node in nodes {
@@ -233,7 +233,7 @@ impl Validator {
         }
     }
 
-    fn embedded_resource(&mut self, object: &Value, at: &Place<'_>) {
+    fn embedded_resource(&mut self, object: &Value, at: &LazyPath<'_>) {
         let path = |field: &str| at.path().child(field).to_string();
         for field in ["apiVersion", "kind"] {
             let Some(value) = object.get(field) else {

@@ -131,7 +131,7 @@ pub struct Causes {
 }
 
 impl Causes {
-    /// Nothing is wrong yet.
+    /// An empty list.
     pub fn new() -> Self {
         Self::default()
     }
@@ -259,12 +259,12 @@ impl Causes {
         }
     }
 
-    /// Whether nothing is wrong.
+    /// Whether no check has failed.
     pub fn is_empty(&self) -> bool {
         self.kept.is_empty()
     }
 
-    /// How much is wrong.
+    /// The number of causes, with those beyond [`KEPT_MAX`].
     pub fn len(&self) -> usize {
         self.kept.len() + self.dropped
     }

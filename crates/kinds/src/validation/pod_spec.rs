@@ -86,8 +86,8 @@ fn check_host_network(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: 
         for (port_index, port) in items(container, "ports").iter().enumerate() {
             let host = port["hostPort"].as_i64().unwrap_or(0);
             // A template's ports are completed when its pods are made.
-            let settled = owner != Owner::Template || host != 0;
-            if settled && host != port["containerPort"].as_i64().unwrap_or(0) {
+            let is_final = owner != Owner::Template || host != 0;
+            if is_final && host != port["containerPort"].as_i64().unwrap_or(0) {
                 let at = path.child("containers").index(container_index).child("ports").index(port_index);
                 let why = "must match `containerPort` when `hostNetwork` is true";
                 causes.invalid(&at.child("hostPort"), host, why);

@@ -15,7 +15,7 @@ use coracle_api::{Cause, ObjectKey, Status, resources};
 use serde_json::Value;
 
 use self::checks::Pod;
-use self::policy::{Bar, Level, Policy};
+use self::policy::{Level, LevelVersion, Policy};
 use crate::context::Context;
 use crate::error;
 
@@ -141,7 +141,7 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
 }
 
 /// The violations of a namespace's new level by its pods. One pod of each controller goes first, because its siblings are much the same.
-fn existing_pods(context: &Context<'_>, namespace: &str, bar: Bar) -> Vec<String> {
+fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion) -> Vec<String> {
     let (mut first, mut others, mut controllers) = (Vec::new(), Vec::new(), BTreeSet::new());
     for pod in context.view.list(&resources::PODS, Some(namespace)) {
         let is_first = pod.metadata().controller().is_none_or(|owner| controllers.insert(&owner.uid));
@@ -153,7 +153,7 @@ fn existing_pods(context: &Context<'_>, namespace: &str, bar: Bar) -> Vec<String
     first.truncate(PODS_MAX);
     let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in &first {
-        let violations = checks::violations(bar, &Pod::of(&pod.value(None)));
+        let violations = checks::violations(standard, &Pod::of(&pod.value(None)));
         if !violations.is_empty() {
             found.entry(checks::reasons(&violations)).or_default().push(&pod.key().name);
         }
@@ -167,7 +167,7 @@ fn existing_pods(context: &Context<'_>, namespace: &str, bar: Bar) -> Vec<String
     }
     if !found.is_empty() {
         warnings.push(format!(
-            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{bar}\""
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
         ));
     }
     let mut lines: Vec<String> = found.iter().map(|(reasons, pods)| line(reasons, pods)).collect();

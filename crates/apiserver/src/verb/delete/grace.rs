@@ -77,7 +77,7 @@ pub(super) fn of_namespace(now: Now, value: &mut Value) -> Grace {
     if held { Grace::Pending } else { Grace::None }
 }
 
-/// Marks an object as going away; the first time its generation rises.
+/// Marks an object as terminating; the first time its generation rises.
 pub(super) fn mark(now: Now, value: &mut Value, period: i64) {
     let first = value["metadata"]["deletionTimestamp"].is_null();
     let generation = value["metadata"]["generation"].as_i64().unwrap_or(0);

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{ITEMS_MAX, structural};
 use crate::custom::formats;
-use crate::custom::node::{Node, Place, TYPES, element_of};
+use crate::custom::node::{LazyPath, Node, TYPES, element_of};
 use crate::custom::rule::{self, Compiler, VALIDATIONS};
 use crate::custom::validate::{self, CAUSES_MAX};
 use crate::validation::field::{Causes, FieldPath};
@@ -28,31 +28,31 @@ pub(super) fn of(version: &Value) -> &Value {
     &version["schema"]["openAPIV3Schema"]
 }
 
-type Visit<'f, 's> = dyn FnMut(&'s Value, &Place<'_>) + 'f;
+type Visit<'f, 's> = dyn FnMut(&'s Value, &LazyPath<'_>) + 'f;
 
 /// Visits the schemas of the values inside a value.
-pub(super) fn each_child<'s>(schema: &'s Value, at: &Place<'_>, visit: &mut Visit<'_, 's>) {
+pub(super) fn each_child<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
     for keyword in ["additionalProperties", "items"].into_iter().filter(|keyword| schema[keyword].is_object()) {
-        visit(&schema[keyword], &Place::Field(at, keyword));
+        visit(&schema[keyword], &LazyPath::Field(at, keyword));
     }
     for (name, property) in entries(schema, "properties") {
-        visit(property, &Place::Key(&Place::Field(at, "properties"), name));
+        visit(property, &LazyPath::Key(&LazyPath::Field(at, "properties"), name));
     }
 }
 
 /// Visits the schemas that restrict the same value.
-pub(super) fn each_branch<'s>(schema: &'s Value, at: &Place<'_>, visit: &mut Visit<'_, 's>) {
+pub(super) fn each_branch<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
     for keyword in ["allOf", "anyOf", "oneOf"] {
         for (index, branch) in items(schema, keyword).iter().enumerate() {
-            visit(branch, &Place::Index(&Place::Field(at, keyword), index));
+            visit(branch, &LazyPath::Index(&LazyPath::Field(at, keyword), index));
         }
     }
     if let Some(branch) = schema.get("not") {
-        visit(branch, &Place::Field(at, "not"));
+        visit(branch, &LazyPath::Field(at, "not"));
     }
 }
 
-fn each_node<'s>(schema: &'s Value, at: &Place<'_>, visit: &mut Visit<'_, 's>) {
+fn each_node<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
     visit(schema, at);
     each_child(schema, at, &mut |child, at| each_node(child, at, visit));
     each_branch(schema, at, &mut |branch, at| each_node(branch, at, visit));
@@ -61,7 +61,7 @@ fn each_node<'s>(schema: &'s Value, at: &Place<'_>, visit: &mut Visit<'_, 's>) {
 pub(super) fn has_defaults(spec: &Value) -> bool {
     let mut found = false;
     for version in items(spec, "versions") {
-        each_node(of(version), &Place::Root, &mut |node, _| found |= node.get("default").is_some());
+        each_node(of(version), &LazyPath::Root, &mut |node, _| found |= node.get("default").is_some());
     }
     found
 }
@@ -70,7 +70,7 @@ pub(super) fn has_defaults(spec: &Value) -> bool {
 pub(super) fn unknown_formats(spec: &Value) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     for version in items(spec, "versions") {
-        each_node(of(version), &Place::Root, &mut |node, _| match (text(node, "type"), text(node, "format")) {
+        each_node(of(version), &LazyPath::Root, &mut |node, _| match (text(node, "type"), text(node, "format")) {
             (_, "") | ("integer", "int32" | "int64") | ("number", "float" | "double") => {}
             ("" | "string", name) if formats::named(name).is_some() => {}
             (_, name) => found.extend([name]),
@@ -87,27 +87,27 @@ pub(super) struct Report<'a> {
 
 impl Report<'_> {
     /// `error` gets the path of the place and the path of the schema's root.
-    pub(super) fn add(&mut self, at: &Place<'_>, error: &dyn Fn(&mut Causes, &FieldPath, &FieldPath)) {
+    pub(super) fn add(&mut self, at: &LazyPath<'_>, error: &dyn Fn(&mut Causes, &FieldPath, &FieldPath)) {
         if self.causes.len() < CAUSES_MAX {
             error(self.causes, &at.below(self.root), self.root);
         }
     }
 
-    pub(super) fn forbidden(&mut self, at: &Place<'_>, keyword: &str, why: &str) {
-        self.add(&Place::Field(at, keyword), &|causes, path, _| causes.forbidden(path, why));
+    pub(super) fn forbidden(&mut self, at: &LazyPath<'_>, keyword: &str, why: &str) {
+        self.add(&LazyPath::Field(at, keyword), &|causes, path, _| causes.forbidden(path, why));
     }
 
     /// `Invalid value` for a keyword that is present, `Required value` for an absent one.
-    pub(super) fn wrong(&mut self, schema: &Value, at: &Place<'_>, keyword: &str, why: &str) {
-        self.add(&Place::Field(at, keyword), &|causes, path, _| match schema.get(keyword) {
+    pub(super) fn wrong(&mut self, schema: &Value, at: &LazyPath<'_>, keyword: &str, why: &str) {
+        self.add(&LazyPath::Field(at, keyword), &|causes, path, _| match schema.get(keyword) {
             Some(value) => causes.invalid(path, value.clone(), why),
             None => causes.required(path, why),
         });
     }
 
-    fn one_of(&mut self, schema: &Value, at: &Place<'_>, keyword: &str, known: &[&str]) {
+    fn one_of(&mut self, schema: &Value, at: &LazyPath<'_>, keyword: &str, known: &[&str]) {
         if let Some(given) = schema[keyword].as_str().filter(|given| !known.contains(given)) {
-            self.add(&Place::Field(at, keyword), &|causes, path, _| causes.not_supported(path, given, known));
+            self.add(&LazyPath::Field(at, keyword), &|causes, path, _| causes.not_supported(path, given, known));
         }
     }
 }
@@ -129,16 +129,16 @@ pub(super) fn check(schema: &Value, root: &FieldPath, causes: &mut Causes) {
     let before = causes.len();
     let mut report = Report { root, causes };
     if schema["nullable"] == true {
-        report.forbidden(&Place::Root, "nullable", "nullable cannot be true at the root");
+        report.forbidden(&LazyPath::Root, "nullable", "nullable cannot be true at the root");
     }
-    structural::check(schema, &Place::Root, &mut report);
+    structural::check(schema, &LazyPath::Root, &mut report);
     let mut computes = false;
-    each_node(schema, &Place::Root, &mut |node, at| {
+    each_node(schema, &LazyPath::Root, &mut |node, at| {
         check_keywords(node, at, &mut report);
         computes |= node.get("default").is_some() || node.get(VALIDATIONS).is_some();
     });
     for name in ["apiVersion", "kind", "metadata"] {
-        let at = Place::Key(&Place::Field(&Place::Root, "properties"), name);
+        let at = LazyPath::Key(&LazyPath::Field(&LazyPath::Root, "properties"), name);
         each_node(&schema["properties"][name], &at, &mut |node, at| {
             if node.get("default").is_some() {
                 report.forbidden(at, "default", &format!("must not be set in top-level {name}"));
@@ -152,12 +152,12 @@ pub(super) fn check(schema: &Value, root: &FieldPath, causes: &mut Causes) {
     let mut compiler = Compiler::default();
     let node = compiler.root(schema, root);
     if compiler.causes.is_empty() {
-        check_defaults(&node, schema, &Place::Root, &mut { coracle_cel::BUDGET }, &mut report);
+        check_defaults(&node, schema, &LazyPath::Root, &mut { coracle_cel::BUDGET }, &mut report);
     }
     causes.extend(compiler.causes);
 }
 
-fn check_keywords(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     for (keyword, value) in schema.as_object().into_iter().flatten() {
         match keyword.as_str() {
             "type" => report.one_of(schema, at, keyword, &TYPES),
@@ -193,7 +193,7 @@ fn check_keywords(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
             }
             VALIDATIONS => {
                 for (index, rule) in items(schema, keyword).iter().enumerate() {
-                    check_rule(rule, schema, &Place::Index(&Place::Field(at, keyword), index), report);
+                    check_rule(rule, schema, &LazyPath::Index(&LazyPath::Field(at, keyword), index), report);
                 }
             }
             _ => {}
@@ -201,13 +201,13 @@ fn check_keywords(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn check_list_type(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     const ATOMIC: &str = "must be atomic as item of a list with x-kubernetes-list-type=set";
     if schema["type"] != "array" {
         report.wrong(schema, at, "type", "must be array if x-kubernetes-list-type is specified");
     }
     report.one_of(schema, at, LIST_TYPE, &["atomic", "set", "map"]);
-    let (list_type, item, item_at) = (text(schema, LIST_TYPE), &schema["items"], &Place::Field(at, "items"));
+    let (list_type, item, item_at) = (text(schema, LIST_TYPE), &schema["items"], &LazyPath::Field(at, "items"));
     match (list_type, text(item, "type")) {
         ("set", "array") if !matches!(text(item, LIST_TYPE), "" | "atomic") => {
             report.wrong(item, item_at, LIST_TYPE, ATOMIC);
@@ -224,7 +224,7 @@ fn check_list_type(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn check_list_keys(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let (keys, item) = (items(schema, LIST_KEYS), &schema["items"]);
     if keys.is_empty() {
         report.wrong(schema, at, LIST_KEYS, "must not be empty if x-kubernetes-list-type is map");
@@ -240,8 +240,8 @@ fn check_list_keys(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
             report.wrong(schema, at, LIST_KEYS, "entries must all be names of item properties");
             continue;
         };
-        let properties = Place::Field(at, "items.properties");
-        let at = &Place::Key(&properties, name);
+        let properties = LazyPath::Field(at, "items.properties");
+        let at = &LazyPath::Key(&properties, name);
         if matches!(text(property, "type"), "array" | "object") {
             report.wrong(property, at, "type", "must be a scalar type if parent array's x-kubernetes-list-type is map");
         }
@@ -255,7 +255,7 @@ fn check_list_keys(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn check_rule(rule: &Value, schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let is_blank = |field: &str| rule[field].as_str().is_some_and(|text| text.trim().is_empty());
     let has_lines = |field: &str| text(rule, field).trim().contains(['\n', '\r']);
     if is_blank("rule") {
@@ -276,29 +276,29 @@ fn check_rule(rule: &Value, schema: &Value, at: &Place<'_>, report: &mut Report<
     }
 }
 
-fn check_defaults(node: &Node, schema: &Value, at: &Place<'_>, budget: &mut u64, report: &mut Report<'_>) {
+fn check_defaults(node: &Node, schema: &Value, at: &LazyPath<'_>, budget: &mut u64, report: &mut Report<'_>) {
     if let Some(default) = schema.get("default") {
         if has_unknown_fields(schema, default, false) {
             report.wrong(schema, at, "default", "must not have unknown fields");
         }
-        let mut errors = validate::value(node, default, None, &Place::Root);
+        let mut errors = validate::value(node, default, None, &LazyPath::Root);
         if errors.is_empty() {
             errors = rule::evaluate(node, default, None, budget);
         }
         for error in errors {
-            report.add(&Place::Field(at, "default"), &|causes, path, _| {
+            report.add(&LazyPath::Field(at, "default"), &|causes, path, _| {
                 let path = if error.field == "<nil>" { path.clone() } else { path.child(&error.field) };
                 causes.add(Cause { field: path.to_string(), ..error.clone() });
             });
         }
     }
-    let properties = Place::Field(at, "properties");
+    let properties = LazyPath::Field(at, "properties");
     for (name, child) in &node.properties {
-        check_defaults(child, &schema["properties"][name], &Place::Key(&properties, name), budget, report);
+        check_defaults(child, &schema["properties"][name], &LazyPath::Key(&properties, name), budget, report);
     }
     // Kubernetes does not check the defaults below `additionalProperties`.
     if let (Some(child), Some((keyword @ "items", element))) = (&node.element, element_of(schema)) {
-        check_defaults(child, element, &Place::Field(at, keyword), budget, report);
+        check_defaults(child, element, &LazyPath::Field(at, keyword), budget, report);
     }
 }
 

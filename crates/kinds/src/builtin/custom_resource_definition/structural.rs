@@ -7,7 +7,7 @@ use coracle_cel::Pattern;
 use serde_json::{Value, json};
 
 use super::schema::{EMBEDDED, INT_OR_STRING, PRESERVE, Report, each_branch, each_child};
-use crate::custom::node::Place;
+use crate::custom::node::LazyPath;
 
 /// The keywords that a branch may not have, each with the word for its absence.
 const NOT_IN_BRANCHES: [(&str, &str); 13] = [
@@ -26,8 +26,8 @@ const NOT_IN_BRANCHES: [(&str, &str); 13] = [
     ("x-kubernetes-validations", "empty"),
 ];
 
-pub(super) fn check(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
-    let (kind, is_root) = (text(schema, "type"), matches!(at, Place::Root));
+pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
+    let (kind, is_root) = (text(schema, "type"), matches!(at, LazyPath::Root));
     let [embedded, int_or_string, preserves] = [EMBEDDED, INT_OR_STRING, PRESERVE].map(|name| schema[name] == true);
     if schema.get("additionalProperties").is_some() {
         if is_root {
@@ -51,8 +51,8 @@ pub(super) fn check(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
         ("object", _) => None,
         _ if embedded => Some("must be object if x-kubernetes-embedded-resource is true"),
         ("", _) if int_or_string || preserves => None,
-        ("", Place::Root) => Some("must not be empty at the root"),
-        ("", Place::Field(_, "items")) => Some("must not be empty for specified array items"),
+        ("", LazyPath::Root) => Some("must not be empty at the root"),
+        ("", LazyPath::Field(_, "items")) => Some("must not be empty for specified array items"),
         ("", _) => Some("must not be empty for specified object fields"),
         _ => is_root.then_some("must be object at the root"),
     };
@@ -69,11 +69,11 @@ pub(super) fn check(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
 }
 
 /// The server defines `apiVersion`, `kind` and `metadata` of a resource.
-fn check_resource(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
-    let properties = Place::Field(at, "properties");
+fn check_resource(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
+    let properties = LazyPath::Field(at, "properties");
     for (name, wanted) in [("apiVersion", "string"), ("kind", "string"), ("metadata", "object")] {
         if let Some(property) = schema["properties"].get(name).filter(|property| property["type"] != wanted) {
-            report.wrong(property, &Place::Key(&properties, name), "type", &format!("must be {wanted}"));
+            report.wrong(property, &LazyPath::Key(&properties, name), "type", &format!("must be {wanted}"));
         }
     }
     let metadata = &schema["properties"]["metadata"];
@@ -81,18 +81,18 @@ fn check_resource(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
     let says_more = keywords
         .any(|keyword| !matches!(keyword, "type" | "properties" | "default" | "example" | "externalDocs"))
         || entries(metadata, "properties").any(|(name, _)| name != "name" && name != "generateName");
-    if says_more && matches!(at, Place::Root) {
+    if says_more && matches!(at, LazyPath::Root) {
         let why = "must not specify anything other than name and generateName, but metadata is implicitly specified";
         report.forbidden(at, "properties[metadata]", why);
     }
 }
 
-fn check_restrictions(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_restrictions(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     // This one form of `anyOf` may name types.
     let is_int_or_string =
         schema.get("anyOf").is_some_and(|branches| *branches == json!([{"type": "integer"}, {"type": "string"}]));
     each_branch(schema, at, &mut |branch, at| {
-        if !(is_int_or_string && matches!(at, Place::Index(Place::Field(_, "anyOf"), _))) {
+        if !(is_int_or_string && matches!(at, LazyPath::Index(LazyPath::Field(_, "anyOf"), _))) {
             check_branch(branch, at, report);
         }
     });
@@ -101,7 +101,7 @@ fn check_restrictions(schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn check_branch(branch: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_branch(branch: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     for (keyword, absent) in NOT_IN_BRANCHES.into_iter().filter(|(keyword, _)| branch.get(keyword).is_some()) {
         report.forbidden(at, keyword, &format!("must be {absent} to be structural"));
     }
@@ -113,19 +113,21 @@ fn check_branch(branch: &Value, at: &Place<'_>, report: &mut Report<'_>) {
 }
 
 /// Each field that a branch restricts must be declared outside the branches.
-fn check_declared(branch: &Value, place: &Place<'_>, schema: &Value, at: &Place<'_>, report: &mut Report<'_>) {
+fn check_declared(branch: &Value, place: &LazyPath<'_>, schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     if schema.is_null() {
         return report.add(at, &|causes, path, root| {
             causes.required(path, &format!("because it is defined in {}", place.below(root)));
         });
     }
     each_branch(branch, place, &mut |inner, place| check_declared(inner, place, schema, at, report));
-    let properties = Place::Field(at, "properties");
+    let properties = LazyPath::Field(at, "properties");
     each_child(branch, place, &mut |child, place| match place {
-        Place::Key(_, name) => {
-            check_declared(child, place, &schema["properties"][name], &Place::Key(&properties, name), report);
+        LazyPath::Key(_, name) => {
+            check_declared(child, place, &schema["properties"][name], &LazyPath::Key(&properties, name), report);
         }
-        Place::Field(_, keyword) => check_declared(child, place, &schema[keyword], &Place::Field(at, keyword), report),
+        LazyPath::Field(_, keyword) => {
+            check_declared(child, place, &schema[keyword], &LazyPath::Field(at, keyword), report);
+        }
         _ => {}
     });
 }

@@ -11,7 +11,7 @@ use super::{is_headless, needs_cluster_ip};
 use crate::validation::field::{Causes, FieldPath, same};
 
 /// Fills in the IP families and their policy, or refuses the requested ones.
-pub(super) fn settle(object: &mut Value) -> Result<(), Status> {
+pub(super) fn assign(object: &mut Value) -> Result<(), Status> {
     let name = text(&object["metadata"], "name").to_owned();
     let Some(spec) = object_mut(object, "spec").filter(|spec| needs_cluster_ip(spec)) else { return Ok(()) };
     let selectorless = is_headless(spec) && same(&spec["selector"], &Value::Null);

@@ -22,7 +22,7 @@ fn holding() -> World {
     held["spec"]["type"] = "NodePort".into();
     held["spec"]["ports"][0]["nodePort"] = 30_080.into();
     let deferred_ops = World::new().deferred_ops(&rules(), &held, None);
-    World::new().with_settled(&resources::SERVICES, held, deferred_ops)
+    World::new().with_allocations(&resources::SERVICES, held, deferred_ops)
 }
 
 #[track_caller]

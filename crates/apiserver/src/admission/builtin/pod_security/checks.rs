@@ -9,7 +9,7 @@ use coracle_api::json::{items, text};
 use coracle_api::pod::SAFE_SYSCTLS;
 use serde_json::Value;
 
-use super::policy::{Bar, Level, Version};
+use super::policy::{Level, LevelVersion, Version};
 
 /// A pod, or the template of one.
 #[derive(Clone, Copy, Debug)]
@@ -68,13 +68,13 @@ const CHECKS: [Check; 19] = [
 ];
 
 /// A pod's violations of a level.
-pub(super) fn violations(bar: Bar, pod: &Pod<'_>) -> Vec<Violation> {
-    let holds = |since: Since| Version::Minor(since) <= bar.version;
+pub(super) fn violations(standard: LevelVersion, pod: &Pod<'_>) -> Vec<Violation> {
+    let holds = |since: Since| Version::Minor(since) <= standard.version;
     let applies = |check: &&Check| {
-        let is_replaced = bar.level == Level::Restricted && check.replaced.is_some_and(holds);
-        check.level <= bar.level && holds(check.since) && !is_replaced
+        let is_replaced = standard.level == Level::Restricted && check.replaced.is_some_and(holds);
+        check.level <= standard.level && holds(check.since) && !is_replaced
     };
-    CHECKS.iter().filter(applies).filter_map(|check| (check.find)(pod, bar.version)).collect()
+    CHECKS.iter().filter(applies).filter_map(|check| (check.find)(pod, standard.version)).collect()
 }
 
 /// The reasons alone.
@@ -468,7 +468,7 @@ mod tests {
 
     #[track_caller]
     fn check(level: Level, version: Version, pod: &Value, expected: &[&str]) {
-        let found = violations(Bar { level, version }, &Pod::of(pod));
+        let found = violations(LevelVersion { level, version }, &Pod::of(pod));
         let found: Vec<String> = found.iter().map(|one| details(std::slice::from_ref(one))).collect();
         assert_eq!(found, expected);
     }

@@ -18,7 +18,7 @@ pub(super) enum Version {
 
 /// The level and version of one mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Bar {
+pub(super) struct LevelVersion {
     pub(super) level: Level,
     pub(super) version: Version,
 }
@@ -27,14 +27,14 @@ pub(super) struct Bar {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     /// Pods are refused.
-    pub(super) enforce: Bar,
+    pub(super) enforce: LevelVersion,
     /// Violations go to the audit log.
-    pub(super) audit: Bar,
+    pub(super) audit: LevelVersion,
     /// Violations go to the client as warnings.
-    pub(super) warn: Bar,
+    pub(super) warn: LevelVersion,
 }
 
-impl fmt::Display for Bar {
+impl fmt::Display for LevelVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = self.level.as_str();
         match self.version {
@@ -80,11 +80,11 @@ impl Policy {
             Some(version.unwrap_or(Version::Latest))
         };
         let versions = [version("enforce"), version("audit"), version("warn")];
-        let bar = |mode: usize| Bar {
+        let standard = |mode: usize| LevelVersion {
             level: levels[mode].map_or(Level::Privileged, |(level, _)| level),
             version: versions[mode].unwrap_or(Version::Latest),
         };
-        let (enforce, audit, mut warn) = (bar(0), bar(1), bar(2));
+        let (enforce, audit, mut warn) = (standard(0), standard(1), standard(2));
         // Enforcing a level implies warnings about templates that violate it.
         if levels[2].is_none() && levels[0].is_some_and(|(level, is_valid)| is_valid && level > warn.level) {
             warn.level = enforce.level;
@@ -95,7 +95,7 @@ impl Policy {
 
     /// Whether nothing is asked of a pod, or of a template.
     pub(super) fn asks_nothing(&self, is_pod: bool) -> bool {
-        let asks = |bar: Bar| bar.level != Level::Privileged;
+        let asks = |standard: LevelVersion| standard.level != Level::Privileged;
         !(asks(self.audit) || asks(self.warn) || (is_pod && asks(self.enforce)))
     }
 }
