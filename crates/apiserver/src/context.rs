@@ -153,7 +153,7 @@ pub(crate) struct Run<'a> {
     pub(crate) waited: bool,
 }
 
-/// The route of a resource request, kept to build its answer once its transaction is settled.
+/// The route of a resource request, kept to build its answer once its transaction is applied.
 #[derive(Clone, Debug)]
 pub(crate) struct Routed {
     pub(crate) registry: Registry,

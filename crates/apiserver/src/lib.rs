@@ -4,7 +4,7 @@
 //! resumes the machine with the result.
 //!
 //! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until it answers, watches or tunnels.
-//! The store settles a proposed transaction, and the machine continues from a view that has it. A [`Watcher`] is polled with the
+//! The store applies a proposed transaction, and the machine continues from a view that has it. A [`Watcher`] is polled with the
 //! current view whenever [`Watcher::last_change`] has moved, or the time it named has come.
 
 mod admission;

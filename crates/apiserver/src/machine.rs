@@ -1,4 +1,4 @@
-//! A request as a machine: it runs a verb over a view, proposes the verb's transaction, and answers when that is settled.
+//! A request as a machine: it runs a verb over a view, proposes the verb's transaction, and answers when the store has applied or refused it.
 //!
 //! The verbs do not handle conflicts. After a conflict the machine runs the whole request again on the new view. That run
 //! succeeds or finds the real refusal.
@@ -38,11 +38,11 @@ pub enum Resume {
     /// The first call.
     Start,
     /// The outcome of the transaction of [`Next::Propose`]. The view includes it.
-    Settled(Result<Applied, Refused>),
-    /// The proposal could not be settled (no leader, shutting down, time ran out): the answer to give.
-    Unsettled(Status),
+    Completed(Result<Applied, Refused>),
+    /// The proposal has no known outcome, as without a leader or after a timeout. The client gets this status.
+    Failed(Status),
     /// The outcomes of the transactions of [`Next::ProposeAll`], in order. The view includes them.
-    SettledAll(Vec<Proposed>),
+    CompletedAll(Vec<Proposed>),
     /// The view has reached the revision of [`Next::WaitFor`].
     Reached,
     /// The view did not reach that revision within three seconds.
@@ -56,10 +56,10 @@ pub enum Resume {
 /// The outcome of one of several transactions.
 #[derive(Debug)]
 pub enum Proposed {
-    /// It was applied, or refused.
-    Settled(Result<Applied, Refused>),
-    /// It could not be settled: the answer to give.
-    Unsettled(Status),
+    /// The store applied or refused the transaction.
+    Completed(Result<Applied, Refused>),
+    /// The transaction has no known outcome. The client gets this status.
+    Failed(Status),
 }
 
 /// The driver's next step. The machine is over after `Respond`, `List`, `Watch` and `Tunnel`.
@@ -69,9 +69,9 @@ pub enum Next {
     Respond(Response),
     /// Answer with a large list, whose pieces are written as they are taken.
     List(Box<Listing>),
-    /// Propose, and resume with [`Resume::Settled`] or [`Resume::Unsettled`].
+    /// Propose, and resume with [`Resume::Completed`] or [`Resume::Failed`].
     Propose(Transaction),
-    /// Propose each of these for itself, never as one, and resume with [`Resume::SettledAll`] when all are settled.
+    /// Propose each of these for itself, never as one, and resume with [`Resume::CompletedAll`] when all have an outcome.
     ProposeAll(Vec<Transaction>),
     /// Carry out the callout. Resume with [`Resume::Called`], or with [`Resume::Answered`] after webhooks.
     Call(Callout),
@@ -129,7 +129,7 @@ struct Replay {
     collection: Option<Box<Collection>>,
 }
 
-/// The state needed to answer once a transaction is settled.
+/// The state needed to answer once a transaction has its outcome.
 #[derive(Debug)]
 struct Pending {
     key: ObjectKey,
@@ -187,9 +187,9 @@ impl RequestMachine {
                 self.run(view, now, waited)
             }
             (Stage::Waiting, Resume::NotReached) => self.run(view, now, true),
-            (Stage::Proposed(pending), Resume::Settled(Ok(applied))) => self.applied(now, *pending, applied),
-            (Stage::Proposed(pending), Resume::Settled(Err(refused))) => self.refused(view, now, *pending, refused),
-            (Stage::Proposed(_), Resume::Unsettled(status)) => self.respond(Response::from(status)),
+            (Stage::Proposed(pending), Resume::Completed(Ok(applied))) => self.applied(now, *pending, applied),
+            (Stage::Proposed(pending), Resume::Completed(Err(refused))) => self.refused(view, now, *pending, refused),
+            (Stage::Proposed(_), Resume::Failed(status)) => self.respond(Response::from(status)),
             (Stage::Asked(asked), Resume::Called(outcome)) => self.respond(asked.answer(outcome, view, now)),
             (Stage::Calling(replay), Resume::Answered(outcomes)) => {
                 self.calls.answered(outcomes);
@@ -198,8 +198,8 @@ impl RequestMachine {
                     None => self.run(&replay.view, replay.now, replay.waited),
                 }
             }
-            (Stage::Deleting(mut collection), Resume::SettledAll(outcomes)) => {
-                match collection.settled(now.mono, outcomes) {
+            (Stage::Deleting(mut collection), Resume::CompletedAll(outcomes)) => {
+                match collection.record(now.mono, outcomes) {
                     Ok(()) => self.delete(view, now, collection),
                     Err(status) => self.respond(Response::from(status)),
                 }

@@ -16,7 +16,7 @@ const STORED_BYTES_MAX: usize = 3 << 20;
 /// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
 
-/// The answer to give once a transaction is settled.
+/// The answer to give once a transaction is applied.
 #[derive(Debug)]
 pub(crate) enum Finish {
     /// The object of its first write.

@@ -121,8 +121,8 @@ impl RequestHandler {
             Waited::Submitted(_) => panic!("a request without a proposal was resumed with an outcome"),
             Waited::SubmittedAll(outcomes) => {
                 let outcomes = outcomes.into_iter().map(|outcome| proposal::result(member, outcome));
-                Resume::SettledAll(
-                    outcomes.map(|result| result.map_or_else(Proposed::Unsettled, Proposed::Settled)).collect(),
+                Resume::CompletedAll(
+                    outcomes.map(|result| result.map_or_else(Proposed::Failed, Proposed::Completed)).collect(),
                 )
             }
             Waited::Revision { reached: true } => Resume::Reached,
@@ -155,8 +155,8 @@ impl RequestHandler {
             }
             Next::ProposeAll(mut transactions) => {
                 if let Some(loss) = member.quorum_loss() {
-                    let refusals = transactions.iter().map(|_| Proposed::Unsettled(wait::refused(&loss)));
-                    return self.advance(member, now, Resume::SettledAll(refusals.collect()));
+                    let refusals = transactions.iter().map(|_| Proposed::Failed(wait::refused(&loss)));
+                    return self.advance(member, now, Resume::CompletedAll(refusals.collect()));
                 }
                 for transaction in &mut transactions {
                     transaction.term = self.term;
@@ -171,7 +171,7 @@ impl RequestHandler {
             ControlFlow::Continue(wait) => Step::Wait(wait),
             ControlFlow::Break(result) => {
                 self.proposal = None;
-                self.advance(member, now, result.map_or_else(Resume::Unsettled, Resume::Settled))
+                self.advance(member, now, result.map_or_else(Resume::Failed, Resume::Completed))
             }
         }
     }

@@ -70,14 +70,14 @@ impl Collection {
     }
 
     /// Records the outcomes of a round.
-    pub(super) fn settled(&mut self, now: Instant, outcomes: Vec<Proposed>) -> Result<(), Status> {
+    pub(super) fn record(&mut self, now: Instant, outcomes: Vec<Proposed>) -> Result<(), Status> {
         let proposed = std::mem::take(&mut self.proposed);
         assert_eq!(proposed.len(), outcomes.len(), "each transaction has one outcome");
         for (deletion, outcome) in proposed.into_iter().zip(outcomes) {
             match outcome {
-                Proposed::Settled(Ok(_)) => {}
-                Proposed::Settled(Err(refused)) => self.refused(now, deletion, refused)?,
-                Proposed::Unsettled(status) => return Err(status),
+                Proposed::Completed(Ok(_)) => {}
+                Proposed::Completed(Err(refused)) => self.refused(now, deletion, refused)?,
+                Proposed::Failed(status) => return Err(status),
             }
         }
         Ok(())

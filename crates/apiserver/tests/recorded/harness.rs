@@ -114,14 +114,14 @@ impl Server {
                     if let Some(other) = self.meanwhile.take() {
                         self.apply(other).unwrap();
                     }
-                    resume = Resume::Settled(self.apply(transaction));
+                    resume = Resume::Completed(self.apply(transaction));
                 }
                 Next::ProposeAll(transactions) => {
                     if let Some(other) = self.meanwhile.take() {
                         self.apply(other).unwrap();
                     }
-                    let settled = transactions.into_iter().map(|one| Proposed::Settled(self.apply(one)));
-                    resume = Resume::SettledAll(settled.collect());
+                    let completed = transactions.into_iter().map(|one| Proposed::Completed(self.apply(one)));
+                    resume = Resume::CompletedAll(completed.collect());
                 }
                 Next::WaitFor(_) => resume = Resume::NotReached,
                 Next::Call(Callout::Usage) => resume = Resume::Called(Ok(self.usage.clone())),
