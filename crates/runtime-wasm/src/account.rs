@@ -11,14 +11,12 @@ use std::time::{Duration, Instant};
 
 use coracle_runtime::{Limits, Usage};
 
-use crate::exit::FuelExhausted;
+use self::bucket::Bucket;
+use self::quota::Quota;
 use crate::memory::{MemoryAccount, NodeMemory, PodMemory};
 use crate::priority;
 use crate::slices::Slicing;
 use crate::virtual_core::{SLICE_FUEL_MAX, core_time};
-
-use self::bucket::Bucket;
-use self::quota::Quota;
 
 /// The period over which CPU and fuel quotas are kept. It is short enough that a limited service answers evenly, and
 /// long enough that an epoch tick is a small part of it.
@@ -166,6 +164,14 @@ fn spend(bucket: Option<&Mutex<Bucket>>, units: u64) {
     if let Some(bucket) = bucket {
         bucket.lock().unwrap_or_else(PoisonError::into_inner).spend(units);
     }
+}
+
+/// A container has used all instructions that `total` allows for its life.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("all {total} units of fuel are used")]
+pub(crate) struct FuelExhausted {
+    /// The allowance in units of fuel.
+    pub(crate) total: u64,
 }
 
 #[cfg(test)]

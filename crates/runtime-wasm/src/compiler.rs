@@ -21,10 +21,12 @@ use tokio::sync::{OnceCell, watch};
 use self::machine_code::{CodeFiles, MachineCode};
 use self::queue::Queue;
 use crate::binary::code_size;
-use crate::engine::{Engines, Flavor, Metering};
-use crate::offers::{self, Calls};
+use crate::engine::{Engines, Flavor};
+use crate::offers;
+use crate::offers::Calls;
 use crate::options::WasmOptions;
 use crate::program::{Code, Compiled, Program};
+use crate::slices::Metering;
 
 /// The compiler keeps this many programs in memory beside the running ones. Each is about the size of its code.
 const KEPT_MAX: usize = 64;

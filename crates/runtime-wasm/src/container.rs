@@ -9,44 +9,21 @@ use wasmtime::Store;
 use wasmtime::component::Accessor;
 
 use crate::account::Account;
-use crate::exit;
+use crate::ending::Ending;
 use crate::flow::{Flow, FromGuest, GuestIn};
-use crate::guest::{Environment, Guest, Stdio, charge_last_fuel};
+use crate::guest::environment::{Environment, Stdio};
+use crate::guest::{Guest, charge_last_fuel};
 use crate::platform::Platform;
 use crate::program::{Code, Command, Entry, Program};
-use crate::service;
 use crate::shared::Shared;
 use crate::slices::Sliced;
 use crate::stdio::Log;
 use crate::terminal::{Screen, Terminal};
-use crate::volume::{self, PlacedFile};
+use crate::volume::PlacedFile;
+use crate::{exit, service, volume};
 
 /// How long a stopping container waits for a guest that is blocked on a slow disk or a pipe.
 const FILE_MAX: Duration = Duration::from_secs(1);
-
-/// The request to end a container. It only escalates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Ending {
-    /// To run on.
-    No,
-    /// End as by Ctrl-C at the terminal.
-    Interrupt,
-    /// Finish the current work and end.
-    Stop,
-    /// To end now.
-    Kill,
-}
-
-impl Ending {
-    /// Asks for it; a weaker wish than an earlier one changes nothing.
-    pub(crate) fn ask(self, of: &watch::Sender<Self>) {
-        of.send_if_modified(|current| {
-            let stronger = self > *current;
-            *current = self.max(*current);
-            stronger
-        });
-    }
-}
 
 /// A container.
 #[derive(Debug)]

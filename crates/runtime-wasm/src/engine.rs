@@ -11,7 +11,7 @@ use crate::guest::Guest;
 use crate::linker;
 use crate::offers::Calls;
 use crate::permits::Permits;
-use crate::slices::Slicing;
+use crate::slices::{Metering, Slicing};
 
 /// Core instances that one guest may consist of: a component of Rust's has four.
 const CORE_INSTANCES_EACH: u32 = 6;
@@ -115,13 +115,6 @@ impl Engines {
             Flavor::new(None, Metering::Off, calls, Strategy::Cranelift)
         })
     }
-}
-
-/// Whether instructions are counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Metering {
-    On,
-    Off,
 }
 
 impl Flavor {

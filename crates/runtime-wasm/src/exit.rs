@@ -10,7 +10,8 @@ use coracle_runtime::{EXIT_STATUS_UNKNOWN, Exit};
 use wasmtime::Trap;
 use wasmtime_wasi::I32Exit;
 
-use crate::container::Ending;
+use crate::account::FuelExhausted;
+use crate::ending::Ending;
 use crate::guest::Guest;
 use crate::memory::MemoryExceeded;
 use crate::sockets::wasi1;
@@ -25,14 +26,6 @@ const INTERRUPTED: i32 = 130;
 const TERMINATED: i32 = 143;
 /// The most bytes of a message: the bound that the kubelet has for a termination message.
 const MESSAGE_MAX: usize = 4_096;
-
-/// A container has used all instructions that `total` allows for its life.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("all {total} units of fuel are used")]
-pub(crate) struct FuelExhausted {
-    /// The allowance in units of fuel.
-    pub(crate) total: u64,
-}
 
 /// A component failed through an interface that carries no exit status.
 #[derive(Debug, thiserror::Error)]

@@ -1,32 +1,22 @@
-//! The state of one guest instance, and its creation.
+//! The state of one guest instance.
+
+pub(crate) mod environment;
 
 use std::fmt;
 use std::sync::Arc;
 
-use coracle_runtime::{ContainerId, LogStream};
-use wasmtime::{Store, StoreContextMut, UpdateDeadline};
+use wasmtime::{Store, StoreContextMut};
 use wasmtime_wasi::p1::WasiP1Ctx;
-use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView};
+use wasmtime_wasi::{WasiCtxView, WasiView};
 use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use crate::account::Account;
-use crate::flow::{GuestIn, GuestOut};
 use crate::limiter::Limiter;
-use crate::memory::InstanceMemory;
-use crate::open_files::OpenFiles;
 use crate::platform::Platform;
-use crate::program::Code;
-use crate::shared::Shared;
-use crate::slices;
 use crate::sockets::wasi1::Descriptors;
 use crate::sockets::{GuestNetwork, Sockets};
-use crate::stdio::{Log, Outputs};
 use crate::surroundings::Surroundings;
-
-/// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their host memory, a few megabytes at most, does not
-/// count as the guest's.
-const HANDLES_MAX: usize = 4_096;
 
 /// The state of an instance.
 pub(crate) struct Guest {
@@ -77,108 +67,6 @@ impl Guest {
     pub(crate) fn sockets(&mut self) -> Sockets<'_> {
         let WasiCtxView { table, .. } = self.wasi.ctx();
         Sockets { net: &self.network, table }
-    }
-}
-
-/// The initial environment of every instance of a container.
-#[derive(Clone, Debug)]
-pub(crate) struct Environment {
-    pub(crate) id: ContainerId,
-    pub(crate) surroundings: Arc<Surroundings>,
-    pub(crate) stdio: Stdio,
-    /// The outputs to attached clients.
-    pub(crate) outputs: Arc<Outputs>,
-    pub(crate) platform: Arc<Platform>,
-}
-
-/// Where an instance's standard streams go.
-#[derive(Clone, Debug, Default)]
-pub(crate) enum Stdio {
-    /// Outputs to the container's log; the input is at its end, as `stdin: false` has it.
-    #[default]
-    Log,
-    /// The same, with an input that attached clients write.
-    Open(GuestIn),
-    /// To and from a client.
-    Streams { stdin: GuestIn, stdout: GuestOut, stderr: GuestOut },
-}
-
-impl Environment {
-    fn context(&self, code: &Code, files: &OpenFiles, shared: &Shared) -> wasmtime::Result<WasiP1Ctx> {
-        let mut builder: WasiCtxBuilder = WasiCtx::builder();
-        match &self.stdio {
-            Stdio::Log | Stdio::Open(_) => {
-                let log =
-                    |stream| Log::new(Arc::clone(&shared.host), self.id.clone(), stream, Arc::clone(&self.outputs));
-                builder.stdout(log(LogStream::Stdout)).stderr(log(LogStream::Stderr));
-                if let Stdio::Open(stdin) = &self.stdio {
-                    builder.stdin(stdin.clone());
-                }
-            }
-            Stdio::Streams { stdin, stdout, stderr } => {
-                builder.stdin(stdin.clone()).stdout(stdout.clone()).stderr(stderr.clone());
-            }
-        }
-        // A component that has files runs where it may wait for them. A module would wait for the time in the same way.
-        builder.allow_blocking_current_thread(!code.is_module());
-        // The operating system's network is out of reach.
-        builder.allow_tcp(false).allow_udp(false).allow_ip_name_lookup(false);
-        if let Some(inline) = &shared.inline {
-            inline.furnish(&mut builder);
-        }
-        let mut wasi = if code.is_module() { self.surroundings.furnish(builder, files)? } else { builder.build_p1() };
-        wasi.ctx().table.set_max_capacity(HANDLES_MAX);
-        Ok(wasi)
-    }
-
-    /// A store for a new instance, bound to the container's account.
-    pub(crate) fn store(&self, code: &Code, account: &Arc<Account>, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
-        let host = &shared.host;
-        let uid = self.id.pod.clone();
-        let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
-        let wasi = self.context(code, &pod.files, shared)?;
-        let network = GuestNetwork {
-            network: Arc::clone(&shared.network),
-            host: Arc::clone(host),
-            io: shared.io.clone(),
-            uid,
-            pod,
-            memory: Arc::clone(&account.memory),
-            platform: Arc::clone(&self.platform),
-        };
-        let guest = Guest {
-            wasi,
-            http: WasiHttpCtx::new(),
-            platform: Arc::clone(&self.platform),
-            surroundings: Arc::clone(&self.surroundings),
-            network,
-            descriptors: Descriptors::default(),
-            memory: Limiter(InstanceMemory::new(Arc::clone(&account.memory))),
-            account: Arc::clone(account),
-            fuel: 0,
-        };
-        let mut store = Store::new(&code.flavor.engine, guest);
-        store.limiter_async(|guest| &mut guest.memory);
-        store.set_max_component_handles(HANDLES_MAX);
-        if let Some(tasks) = store.concurrent_resource_table() {
-            tasks.set_max_capacity(HANDLES_MAX);
-        }
-        if let Some(limit) = account.memory.limit() {
-            // The host copies a call's arguments. This limit keeps a guest from multiplying its memory by naming the same bytes repeatedly.
-            store.set_hostcall_fuel(store.hostcall_fuel().min(usize::try_from(limit).unwrap_or(usize::MAX)));
-        }
-        if account.has_tank() {
-            let tank = account.charge_fuel(0).map_err(wasmtime::Error::new)?;
-            store.fuel_async_yield_interval(Some(account.fuel_interval))?;
-            store.set_fuel(tank)?;
-            store.data_mut().fuel = tank;
-        }
-        store.set_epoch_deadline(1);
-        store.epoch_deadline_callback(move |context| {
-            charge_fuel(context)?;
-            Ok(if slices::is_over() { UpdateDeadline::Yield(1) } else { UpdateDeadline::Continue(1) })
-        });
-        Ok(store)
     }
 }
 

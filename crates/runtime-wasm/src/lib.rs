@@ -34,6 +34,7 @@ mod wakes;
 mod allowed_hosts;
 mod binary;
 mod compiler;
+mod ending;
 mod engine;
 mod linker;
 mod offers;

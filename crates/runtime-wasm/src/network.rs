@@ -19,7 +19,6 @@ use coracle_runtime::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::open_files::OpenFiles;
-use crate::service::Service;
 use crate::sockets::{Arrivals, Mailbox};
 
 /// The most sockets of a pod's guests at one time, streams, datagrams and lookups together.
@@ -54,11 +53,23 @@ pub(crate) enum Protocol {
 
 type Binding = (Uid, Protocol, u16, Side);
 
+/// A `wasi:http` service, as the network uses it.
+pub(crate) trait HttpService: std::fmt::Debug + Send + Sync {
+    /// Opens a connection to the service; `None` at its limit of connections.
+    fn connect(self: Arc<Self>) -> Option<ByteStream>;
+
+    /// Serves a client on its own stream. At its limit of connections it gives the stream back.
+    fn take(self: Arc<Self>, client: ByteStream) -> Result<Serving, ByteStream>;
+
+    /// Ends all connections and instances.
+    fn close(&self);
+}
+
 /// The holder of a port.
 #[derive(Clone, Debug)]
 pub(crate) enum Holder {
     /// A `wasi:http` service.
-    Service(Arc<Service>),
+    Service(Arc<dyn HttpService>),
     /// A guest's socket. It takes connections when it listens.
     Stream(Arc<Arrivals>),
     /// A guest's socket for datagrams.
@@ -192,14 +203,14 @@ impl Network {
         host: &dyn RuntimeHost,
         pod: &Uid,
         ports: &[u16],
-        service: &Arc<Service>,
+        service: &Arc<impl HttpService + 'static>,
     ) -> Result<Vec<OpenPort>, u16> {
         let mut inner = self.lock();
         if let Some(taken) = ports.iter().find(|port| inner.is_taken(pod, Protocol::Tcp, **port, EVERYWHERE)) {
             return Err(*taken);
         }
         for port in ports {
-            inner.insert(pod, Protocol::Tcp, *port, EVERYWHERE, &Holder::Service(Arc::clone(service)));
+            inner.insert(pod, Protocol::Tcp, *port, EVERYWHERE, &Holder::Service(service.clone()));
         }
         drop(inner);
         // The ports open last, so that their first client finds the service.
@@ -235,9 +246,8 @@ impl Network {
     }
 
     /// Releases a service's ports, except a port that another holder has taken since.
-    pub(crate) fn unserve(&self, pod: &Uid, service: &Service) {
-        let is_its =
-            |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::eq(Arc::as_ptr(other), service));
+    pub(crate) fn unserve(&self, pod: &Uid, service: &dyn HttpService) {
+        let is_its = |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::addr_eq(Arc::as_ptr(other), service));
         let of_pod =
             (pod.clone(), Protocol::Tcp, 0, Side::Own)..=(pod.clone(), Protocol::Tcp, u16::MAX, Side::Loopback);
         let gone: Vec<_> = self.lock().bindings.extract_if(of_pod, |_, holder| is_its(holder)).collect();
@@ -330,7 +340,7 @@ impl Network {
         // Under the lock, so that a closing listener knows all its connections.
         match (inner.bindings.get(&(pod.clone(), Protocol::Tcp, port, side)), network) {
             (Some(Holder::Service(service)), _) => {
-                let connected = service.connect().ok_or_else(|| refused("too many connections"))?;
+                let connected = Arc::clone(service).connect().ok_or_else(|| refused("too many connections"))?;
                 Ok(Box::pin(ready(Ok(connected))))
             }
             (Some(Holder::Stream(arrivals)), Some(network)) => {
@@ -352,7 +362,7 @@ impl Network {
     ) -> Result<Serving, ByteStream> {
         // Under the lock, as above.
         match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, side)) {
-            Some(Holder::Service(service)) => service.take(client),
+            Some(Holder::Service(service)) => Arc::clone(service).take(client),
             _ => Err(client),
         }
     }

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use wasmtime::component::Linker;
 
 use crate::allowed_hosts::HostFilter;
-use crate::container::Ending;
+use crate::ending::Ending;
 use crate::guest::Guest;
 use crate::outgoing::HttpClient;
 use crate::stdio::{Log, Outputs};

@@ -12,17 +12,17 @@ use coracle_runtime::{
 
 use crate::absent::absent_exit;
 use crate::account::{Account, PodAccount};
-use crate::container::{self, Container, Ending, Input, State};
-use crate::engine::Metering;
-use crate::exit;
-use crate::guest::{Environment, Stdio};
+use crate::container::{Container, Input, State};
+use crate::ending::Ending;
+use crate::guest::environment::{Environment, Stdio};
 use crate::invocation::{arguments, environment, working_dir};
-use crate::open_files;
 use crate::platform::Platform;
 use crate::shared::Shared;
+use crate::slices::Metering;
 use crate::stdio::Outputs;
 use crate::surroundings::Surroundings;
-use crate::volume::{self, NodeFiles, PodDir};
+use crate::volume::{NodeFiles, PodDir};
+use crate::{container, exit, open_files, volume};
 
 /// Why there is no other pod where each would hold a file that the node needs for itself.
 const NO_FILES: &str = "the node has as many files open as it may but for those that it keeps for itself; \

@@ -26,18 +26,19 @@ use wasmtime_wasi_http::p2::bindings::http::types::{ErrorCode, Scheme};
 use wasmtime_wasi_http::{WasiBody, WasiHttpView};
 
 use self::outcome::Outcome;
-use crate::container::{Container, Ending, asked};
+use crate::container::{Container, asked};
+use crate::ending::Ending;
 use crate::exchange::{Asked, Exchanges};
-use crate::exit;
 use crate::guest::{Guest, charge_last_fuel};
 use crate::line::Line;
+use crate::network::HttpService;
 use crate::permits::{Instances, Permit};
-use crate::pipe;
 use crate::program::{Code, Handler};
-use crate::reuse::{self, AtWork, Busy, Pool, Seen, Worker};
+use crate::reuse::{AtWork, Busy, Pool, Seen, Worker};
 use crate::shared::Shared;
 use crate::slices::Sliced;
 use crate::wakes::Aside;
+use crate::{exit, pipe, reuse};
 
 /// The port of a service whose container names none.
 const DEFAULT_PORT: u16 = 8080;
@@ -123,15 +124,14 @@ impl Drop for Served {
     }
 }
 
-impl Service {
-    /// A connection to it; `None`: it has as many as it may.
-    pub(crate) fn connect(self: &Arc<Self>) -> Option<ByteStream> {
+impl HttpService for Service {
+    fn connect(self: Arc<Self>) -> Option<ByteStream> {
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         let exchanges = Arc::<Exchanges>::default();
         let (theirs, ours) = pipe::pair(&exchanges);
         let left = Arc::clone(&exchanges);
         let left = Aside::new(async move { left.left().await });
-        let connection = Arc::clone(self).connection(ours, left, exchanges);
+        let connection = Arc::clone(&self).connection(ours, left, exchanges);
         self.shared.services.spawn(async move {
             drop(connection.await);
             drop(permit);
@@ -139,12 +139,11 @@ impl Service {
         Some(theirs)
     }
 
-    /// Serves a client on its own stream; `Err`: it has as many connections as it may.
-    pub(crate) fn take(self: &Arc<Self>, client: ByteStream) -> Result<Serving, ByteStream> {
+    fn take(self: Arc<Self>, client: ByteStream) -> Result<Serving, ByteStream> {
         let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else { return Err(client) };
         let line = Line::new(client);
         let broken = line.broken();
-        let connection = Arc::clone(self).connection(line, broken, Arc::default());
+        let connection = Arc::clone(&self).connection(line, broken, Arc::default());
         let task = self.shared.services.spawn(async move {
             let drained = connection.await;
             drop(permit);
@@ -161,6 +160,12 @@ impl Service {
         }))
     }
 
+    fn close(&self) {
+        self.phase.send_replace(Phase::Closed);
+    }
+}
+
+impl Service {
     async fn serve_to_the_end(&self) -> Exit {
         let ending = tokio::select! {
             ending = asked(&self.container, Ending::Interrupt) => ending,
@@ -192,11 +197,6 @@ impl Service {
         // Close the outside ports first, or a new client would loop back to them.
         self.outside().clear();
         self.shared.network.unserve(&self.container.id().pod, self);
-    }
-
-    /// Ends all connections and instances.
-    pub(crate) fn close(&self) {
-        self.phase.send_replace(Phase::Closed);
     }
 
     async fn failed(&self) -> Exit {

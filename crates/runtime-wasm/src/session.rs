@@ -14,15 +14,16 @@ use tokio::task::JoinHandle;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
 use tokio_util::io::SyncIoBridge;
 
-use crate::container::{self, Container, Ending, Input, Writers};
-use crate::exit;
+use crate::container::{Container, Input, Writers};
+use crate::ending::Ending;
 use crate::flow::{Attached, Flow, FromGuest, GuestIn, GuestOut, ToGuest};
-use crate::guest::Stdio;
+use crate::guest::environment::Stdio;
 use crate::invocation::name_terminal;
 use crate::shared::Shared;
 use crate::slices::Sliced;
 use crate::terminal::{Keyboard, Screen, Terminal};
 use crate::tools::Tool;
+use crate::{container, exit};
 
 /// Bytes in flight between a tool and its client, each way.
 const TOOL_BUFFER: usize = 64 << 10;

@@ -44,7 +44,6 @@ use tokio::time::Sleep;
 use wasmtime::{Engine, EngineWeak};
 
 use crate::account::Account;
-use crate::engine::Metering;
 use crate::shares::{Shares, Spins};
 use crate::spinning::{Away, Left, Threads};
 use crate::thread_time::Whole;
@@ -562,6 +561,13 @@ where
             }
         }
     }
+}
+
+/// Whether instructions are counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Metering {
+    On,
+    Off,
 }
 
 #[cfg(test)]

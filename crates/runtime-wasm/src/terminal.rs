@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use tokio::sync::watch;
 
-use crate::container::Ending;
+use crate::ending::Ending;
 use crate::flow::{Flow, GuestOut};
 use crate::stdio::Log;
 

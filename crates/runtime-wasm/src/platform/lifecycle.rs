@@ -15,7 +15,7 @@ use wasmtime_wasi::WasiView as _;
 use wasmtime_wasi::p2::{Pollable, subscribe};
 
 use super::{Platform, Pod};
-use crate::container::Ending;
+use crate::ending::Ending;
 use crate::guest::Guest;
 
 /// The interface without its version.
