@@ -1,5 +1,6 @@
 //! Tests of the repository itself: allowed dependencies, documents, how files look, and which programs have tests.
 
+mod cycles;
 mod documents;
 mod metadata;
 mod sources;

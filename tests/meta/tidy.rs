@@ -46,7 +46,7 @@ fn sources() -> Vec<String> {
 }
 
 /// `tests.rs`, and every file below a folder of tests.
-fn is_test(path: &str) -> bool {
+pub(crate) fn is_test(path: &str) -> bool {
     path.ends_with("tests.rs") || path.contains("tests/")
 }
 

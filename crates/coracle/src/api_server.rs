@@ -2,11 +2,13 @@
 
 use std::sync::{Arc, Mutex};
 
-use coracle_api::{Request, Response};
+use coracle_api::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
+use coracle_api::{Request, Response, Status};
 use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
 use coracle_base::Rng;
 use coracle_engine::{Answer, RequestHandler, Step, Waited};
 use coracle_network::DataPlane;
+use coracle_network::traffic::ServiceTraffic;
 use futures_util::future::BoxFuture;
 
 use crate::auth::Authenticator;
@@ -78,8 +80,8 @@ impl ApiServer {
 
     /// The same for a request of the control plane: its transactions count in the term of its lead only.
     pub(crate) async fn respond_in_term(&self, request: Request, term: u64) -> Response {
-        if request.path == coracle_api::scale_to_zero::IDLE_TIMES_PATH {
-            return crate::data_plane::idle_times(self).await;
+        if request.path == IDLE_TIMES_PATH {
+            return self.idle_times().await;
         }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
         match (self.answer_in_term(request, Some(term), None).await, read) {
@@ -88,5 +90,25 @@ impl ApiServer {
             }
             (answer, _) => answer.into_response(),
         }
+    }
+
+    /// The traffic through all members, and whether every living member has answered.
+    pub(crate) async fn traffic(&self) -> (Vec<ServiceTraffic>, bool) {
+        let others = self.peers.traffic().await;
+        let is_complete = others.iter().all(Option::is_some);
+        (others.into_iter().flatten().flatten().chain(self.data_plane.traffic.report()).collect(), is_complete)
+    }
+
+    /// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not answer; then nothing stops.
+    async fn idle_times(&self) -> Response {
+        let (reports, true) = self.traffic().await else {
+            return Status::failure(503, None, "a member did not report its traffic").into();
+        };
+        let mut times = IdleTimes::new();
+        for ServiceTraffic { namespace, name, idle, .. } in reports {
+            let least = times.entry(namespace).or_default().entry(name).or_insert(idle);
+            *least = idle.min(*least);
+        }
+        Response::json(200, serde_json::json!(times).to_string())
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! It runs on a thread of its own, or inline on the caller's runtime; it waits for nothing but its next input.
 
-mod inbox;
 mod slow_log;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,20 +13,19 @@ use coracle_api::Revision;
 use coracle_base::Now;
 use coracle_disk::{MemoryDisk, Saving, Wal};
 use coracle_engine::{
-    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, Priority, ProposalId,
-    ProposalOutcome, clock_jumped,
+    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, ProposalId, ProposalOutcome,
+    clock_jumped,
 };
-use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark, Status};
-use coracle_store::{Store, StoreOptions, Transaction, View};
+use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark};
+use coracle_store::{Store, StoreOptions, View};
 use tokio::sync::oneshot;
 
 use crate::api_server::ApiServer;
 use crate::clock::Clock;
-use crate::peers::{Peers, SentSnapshot};
+use crate::inbox::{Inbox, Message, SentSnapshot};
+use crate::peers::Peers;
 use crate::replica::Publisher;
 use crate::supervisor::Supervisor;
-
-pub(crate) use inbox::{Inbox, Sender};
 
 /// How many messages to other members wait for the disk at most: far more than while it works. Beyond it they are lost, as on a network.
 const HELD_MAX: usize = 4096;
@@ -35,55 +33,6 @@ const HELD_MAX: usize = 4096;
 const INPUTS_PER_ROUND: usize = 512;
 /// The time after which a round takes no further input. The connections to other members share the thread, and stand still during a round.
 const ROUND_MAX: Duration = Duration::from_millis(10);
-
-/// A message to the brain.
-#[derive(Debug)]
-pub(crate) enum Message {
-    /// An input that needs no reply.
-    Input(Input),
-    /// A transaction, and where its outcome goes.
-    Submit(Transaction, oneshot::Sender<ProposalOutcome>),
-    /// A request must see everything that was acknowledged before it.
-    Read(oneshot::Sender<Result<(), Interrupted>>),
-    /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
-    Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
-    /// Asks for the member's Raft status.
-    Status(oneshot::Sender<Status>),
-    /// The figures for `/metrics`.
-    Statistics(oneshot::Sender<coracle_engine::Statistics>),
-    /// The state, with the index and term of the last entry in it.
-    State(oneshot::Sender<(View, (u64, u64))>),
-    /// The disk has failed: nothing is durable any more.
-    Failed(String),
-}
-
-impl Message {
-    fn priority(&self) -> Priority {
-        match self {
-            Self::Input(input) => input.priority(),
-            Self::Failed(_) | Self::Statistics(_) => Priority::Urgent,
-            _ => Priority::Ordinary,
-        }
-    }
-}
-
-impl From<Input> for Message {
-    fn from(input: Input) -> Self {
-        Self::Input(input)
-    }
-}
-
-impl From<coracle_disk::Event> for Message {
-    fn from(event: coracle_disk::Event) -> Self {
-        Self::Input(match event {
-            coracle_disk::Event::Persisted(id) => Input::Persisted(id),
-            coracle_disk::Event::Failed(why) => return Self::Failed(why),
-            coracle_disk::Event::Reserve(percent) => Input::Reserve(percent),
-            coracle_disk::Event::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
-            coracle_disk::Event::SnapshotFailed => Input::SnapshotFailed,
-        })
-    }
-}
 
 /// Where the log goes.
 #[derive(Debug)]

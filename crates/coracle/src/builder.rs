@@ -11,6 +11,7 @@ use coracle_node::Capacity;
 use coracle_node::fake::Script;
 
 use crate::audit::AuditOptions;
+use crate::images::Image;
 use crate::join::JoinOptions;
 use crate::limits::Limits;
 use crate::{Cluster, Error, start};
@@ -35,15 +36,6 @@ pub enum ClusterClock {
     /// They run ten million instructions a second, so the node can probe, limit and stop a spinning guest. An hour of spinning takes
     /// minutes, and an idle hour takes milliseconds.
     Virtual,
-}
-
-/// A WebAssembly image that a cluster's nodes have from the start.
-#[derive(Clone, Debug)]
-pub struct Image {
-    /// The name that pods use in `image`.
-    pub name: String,
-    /// The module or component, binary or text.
-    pub bytes: Arc<[u8]>,
 }
 
 /// Settings of a cluster. The default is a cluster in memory with one node and no socket.

@@ -351,6 +351,13 @@ impl Cluster {
         client_of(self.server())
     }
 
+    /// The members as this process sees them. The call sends nothing.
+    ///
+    /// A follower keeps no connection to a worker, and counts it as present.
+    pub fn member_health(&self) -> coracle_why::Members {
+        self.server().member_health()
+    }
+
     /// Why a member of this process failed, if one did: a disk error or unreadable data. That member has stopped, and a one-member cluster
     /// with it.
     pub fn failure(&self) -> Option<&str> {

@@ -3,12 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 
-use coracle_api::scale_to_zero::IdleTimes;
-use coracle_api::{Request, Response, Status, Uid};
+use coracle_api::{Request, Uid};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Now, Rng};
 use coracle_network::dialer::PodPort;
-use coracle_network::traffic::ServiceTraffic;
 use coracle_network::{Api, Pods, Range, Responding};
 use coracle_runtime::{Connecting, Runtime};
 
@@ -94,26 +92,6 @@ impl Api for WeakApi {
 pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
     let pods = Range { network: options.ranges.pod_network, prefix: options.ranges.pod_prefix };
     (pods, Range { network: options.ranges.service_network, prefix: options.ranges.service_prefix })
-}
-
-/// The traffic through all members, and whether every living member has answered.
-pub(crate) async fn traffic(api: &ApiServer) -> (Vec<ServiceTraffic>, bool) {
-    let others = api.peers.traffic().await;
-    let is_complete = others.iter().all(Option::is_some);
-    (others.into_iter().flatten().flatten().chain(api.data_plane.traffic.report()).collect(), is_complete)
-}
-
-/// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not answer; then nothing stops.
-pub(crate) async fn idle_times(api: &ApiServer) -> Response {
-    let (reports, true) = traffic(api).await else {
-        return Status::failure(503, None, "a member did not report its traffic").into();
-    };
-    let mut times = IdleTimes::new();
-    for ServiceTraffic { namespace, name, idle, .. } in reports {
-        let least = times.entry(namespace).or_default().entry(name).or_insert(idle);
-        *least = idle.min(*least);
-    }
-    Response::json(200, serde_json::json!(times).to_string())
 }
 
 /// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS

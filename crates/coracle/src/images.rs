@@ -3,6 +3,15 @@
 use coracle_api::{Reason, Status};
 use serde::{Deserialize, Serialize};
 
+/// A WebAssembly image that a cluster's nodes have from the start.
+#[derive(Clone, Debug)]
+pub struct Image {
+    /// The name that pods use in `image`.
+    pub name: String,
+    /// The module or component, binary or text.
+    pub bytes: std::sync::Arc<[u8]>,
+}
+
 /// The largest image that is taken in, in bytes.
 pub(crate) const IMAGE_BYTES_MAX: usize = 256 << 20;
 /// The largest archive of containers' images that is passed to Docker, in bytes.
@@ -67,8 +76,7 @@ mod wasm {
     use futures_util::Stream;
     use sha2::{Digest as _, Sha256};
 
-    use super::{ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
-    use crate::builder::Image;
+    use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
     use crate::{Error, ErrorKind};
 
     /// How records name the store of WebAssembly images.

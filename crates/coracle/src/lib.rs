@@ -64,6 +64,7 @@ mod extensions;
 mod http;
 mod identity;
 mod images;
+mod inbox;
 mod join;
 mod key_values;
 mod limits;
@@ -96,13 +97,13 @@ mod volumes;
 
 pub use audit::AuditOptions;
 pub use backup::{BackupSummary, inspect_backup, restore_backup};
-pub use builder::{ClusterBuilder, ClusterClock, Image};
+pub use builder::{ClusterBuilder, ClusterClock};
 pub use claims::{LocalVolume, local_volumes};
 pub use cluster::{Cluster, ClusterMember, ClusterResult, MemberStatus, object_path};
 #[cfg(feature = "docker")]
 pub use data_plane::help_host_network;
 pub use error::{Error, ErrorKind};
-pub use images::{ImageDetails, ImageDirectory, ImageRecord};
+pub use images::{Image, ImageDetails, ImageDirectory, ImageRecord};
 pub use limits::Limits;
 pub use member_file::{last_address, last_members};
 #[cfg(feature = "docker")]

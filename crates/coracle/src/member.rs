@@ -3,7 +3,7 @@
 //! Several members may live in one process. Each has its own state, log, node and address. [`Process`] holds the parts that they share.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::Duration;
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api_server::ApiServer;
 use crate::audit::AuditLog;
 use crate::auth::Authenticator;
-use crate::brain::{self, Brain, Disk, Waits};
+use crate::brain::{Brain, Disk, Waits};
 use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
 use crate::data_plane::{self, Ways, WeakApi};
@@ -43,6 +43,7 @@ use crate::http::listen::Doors;
 use crate::http::{Access, HttpServer};
 use crate::identity::Identity;
 use crate::images::Images;
+use crate::inbox::Inbox;
 use crate::join::Gate;
 use crate::logs::LogStore;
 use crate::member_file::MemberFile;
@@ -52,10 +53,10 @@ use crate::node::{NodeLoop, Nodes};
 use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
 use crate::peers::{Network, Peers, search};
-use crate::presence::Presence;
+use crate::presence::{Presence, advertised};
 use crate::reconciler::Reconciler;
 use crate::replica::Replica;
-use crate::supervisor::{Order, Supervisor};
+use crate::supervisor::{Order, Supervisor, watched};
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
 /// The bytes of log after which a single member in memory drops its applied entries.
@@ -290,7 +291,7 @@ impl Member {
             feature_level: process.settings.level(),
         };
         let store = plane_options.store.clone();
-        let (brain, inputs) = brain::Inbox::open();
+        let (brain, inputs) = Inbox::open();
         let (mut lock, metrics) = (None, Arc::new(Metrics::default()));
         let (disk, restored) = match (process.directory_of(id), process.disk_of(id)) {
             (Some(directory), _) => {
@@ -414,15 +415,6 @@ impl Member {
     }
 }
 
-/// Runs a task in a task of its own, and reports the defect that ended it.
-pub(crate) async fn watched(name: &str, task: impl Future<Output = ()> + Send + 'static, fail: impl FnOnce(String)) {
-    if let Err(error) = tokio::spawn(task).await
-        && error.is_panic()
-    {
-        fail(format!("a panic ended {name} and stopped the member; the log says where"));
-    }
-}
-
 /// Puts the brain on a thread of its own, or beside the caller under virtual time.
 fn spawn_brain(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     if clock == ClusterClock::Virtual {
@@ -450,27 +442,4 @@ fn spawn_brain(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Erro
             supervisor.fail("a panic stopped the member; the log says where".into());
         }
     }))
-}
-
-/// The address that clients on this machine reach a listening socket by.
-pub(crate) fn advertised(address: SocketAddr) -> SocketAddr {
-    if address.ip().is_unspecified() {
-        SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port())
-    } else {
-        address
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_task_that_a_defect_ends_is_reported_and_one_that_is_done_is_not() {
-        let mut told = Vec::new();
-        watched("the node", async { panic!("a defect") }, |why| told.push(why)).await;
-        watched("the node", async {}, |why| told.push(why)).await;
-        assert_eq!(told.len(), 1);
-        assert!(told[0].contains("the node"), "{}", told[0]);
-    }
 }

@@ -9,7 +9,6 @@ use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
-use crate::Cluster;
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
 use crate::tls::ServerCertificate;
@@ -26,15 +25,6 @@ pub(crate) struct Origin {
     pub(crate) data_dir: Option<PathBuf>,
     /// Set once the member listens.
     pub(crate) certificate: OnceLock<Arc<ServerCertificate>>,
-}
-
-impl Cluster {
-    /// The members as this process sees them. The call sends nothing.
-    ///
-    /// A follower keeps no connection to a worker, and counts it as present.
-    pub fn member_health(&self) -> Members {
-        self.server().member_health()
-    }
 }
 
 impl ApiServer {

@@ -15,17 +15,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apiserver::NodeUsage;
 use coracle_engine::{Input, MemberRecord, PeerMessage};
 use coracle_network::traffic::ServiceTraffic;
-use coracle_raft::{MemberId, Membership, SnapshotMark, Status};
+use coracle_raft::{MemberId, Membership, Status};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::brain::Message;
+use crate::inbox::{Message, SentSnapshot};
 
 pub(crate) use network::Network;
 
@@ -39,16 +38,6 @@ pub(crate) struct Peers {
     /// When each member of this process last stopped.
     left: RwLock<BTreeMap<MemberId, Instant>>,
     network: OnceLock<Arc<Network>>,
-}
-
-/// A state on its way from one member to another.
-#[derive(Debug)]
-pub(crate) struct SentSnapshot {
-    pub(crate) from: MemberId,
-    /// The message for Raft once the state has arrived.
-    pub(crate) message: coracle_raft::Message,
-    pub(crate) mark: SnapshotMark,
-    pub(crate) state: Bytes,
 }
 
 impl SentSnapshot {

@@ -14,7 +14,6 @@ use coracle_store::View;
 use tokio::sync::watch;
 
 use crate::Error;
-use crate::member::advertised;
 use crate::member_file::MemberFile;
 use crate::peers::Network;
 use crate::replica::Replica;
@@ -195,6 +194,15 @@ fn outgoing() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect(NOBODY).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
+}
+
+/// The address that clients on this machine reach a listening socket by.
+pub(crate) fn advertised(address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() {
+        SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port())
+    } else {
+        address
+    }
 }
 
 #[cfg(test)]

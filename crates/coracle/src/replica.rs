@@ -16,8 +16,8 @@ use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::brain::{self, Message};
 use crate::clock::Clock;
+use crate::inbox::{self, Message};
 
 /// How long a member that stops waits for another one to lead.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ type Proposed = Result<Result<Applied, Refused>, Status>;
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) clock: Clock,
-    pub(crate) brain: brain::Sender,
+    pub(crate) brain: inbox::Sender,
     /// The published views. Empty until the member is current, and closed when its brain ends.
     pub(crate) views: watch::Receiver<View>,
     /// Whether this member leads and its controllers run.
@@ -111,7 +111,7 @@ impl Published for Replica {
 
 impl Replica {
     /// The replica of a brain that has not stepped yet.
-    pub(crate) fn new(clock: Clock, brain: brain::Sender, shutdown: CancellationToken) -> (Self, Publisher) {
+    pub(crate) fn new(clock: Clock, brain: inbox::Sender, shutdown: CancellationToken) -> (Self, Publisher) {
         let empty = Store::new(StoreOptions::default()).view();
         let (views, leads) = (watch::channel(empty.clone()), watch::channel(false));
         let replica = Self {
@@ -276,7 +276,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_that_a_stopping_member_has_taken_is_not_offered_a_retry() {
-        let (brain, mut inbox) = brain::Inbox::open();
+        let (brain, mut inbox) = inbox::Inbox::open();
         let (replica, _) = Replica::new(Clock::system(), brain, CancellationToken::new());
         let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async { drop(inbox.recv().await) });
         let status = proposed.expect_err("the brain has ended");

@@ -42,7 +42,7 @@ const STATISTICS_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 
 async fn statistics(server: &HttpServer) -> Option<coracle_engine::Statistics> {
     let (reply, statistics) = tokio::sync::oneshot::channel();
-    server.replica.brain.try_send(crate::brain::Message::Statistics(reply));
+    server.replica.brain.try_send(crate::inbox::Message::Statistics(reply));
     tokio::time::timeout(STATISTICS_WAIT, statistics).await.ok()?.ok()
 }
 

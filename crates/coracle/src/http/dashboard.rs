@@ -177,7 +177,7 @@ fn link(server: &HttpServer, parts: &Parts, user: &UserInfo, seconds: u64) -> Re
 
 /// The connections to Services on all members. The user must be able to list the Service and the caller's pods.
 async fn calls(server: &HttpServer, user: &UserInfo) -> Value {
-    let (reports, is_complete) = crate::data_plane::traffic(&server.api).await;
+    let (reports, is_complete) = server.api.traffic().await;
     let mut sums = BTreeMap::new();
     for service in &reports {
         for caller in &service.callers {

@@ -28,8 +28,8 @@ use super::credentials::{self, CONTROL, Credentials};
 use super::frame;
 use super::roster::{Roster, Verdict};
 use crate::http::HttpServer;
-use crate::member::watched;
 use crate::metrics::PeerTraffic;
+use crate::supervisor::watched;
 
 /// The version of the peer protocol. Two members use the lower of their versions.
 const PROTOCOL: u32 = 1;

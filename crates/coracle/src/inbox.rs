@@ -1,14 +1,74 @@
-//! The brain's two input queues. `coracle-engine` decides which input waits where, and which is next.
+//! The brain's messages and its two input queues. `coracle-engine` decides which input waits where, and which is next.
 
-use coracle_engine::{InboxOrder, Priority};
-use tokio::sync::mpsc;
-
-use super::Message;
+use bytes::Bytes;
+use coracle_engine::{InboxOrder, Input, Interrupted, Priority, ProposalOutcome};
+use coracle_raft::{MemberId, SnapshotMark, Status};
+use coracle_store::{Transaction, View};
+use tokio::sync::{mpsc, oneshot};
 
 /// The capacity of the ordinary queue. A sender waits while it is full.
 const INPUTS_MAX: usize = 8192;
 /// The same for the queue of messages from other machines and from the disk.
 const URGENT_MAX: usize = 1024;
+
+/// A message to the brain.
+#[derive(Debug)]
+pub(crate) enum Message {
+    /// An input that needs no reply.
+    Input(Input),
+    /// A transaction, and where its outcome goes.
+    Submit(Transaction, oneshot::Sender<ProposalOutcome>),
+    /// A request must see everything that was acknowledged before it.
+    Read(oneshot::Sender<Result<(), Interrupted>>),
+    /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
+    Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
+    /// Asks for the member's Raft status.
+    Status(oneshot::Sender<Status>),
+    /// The figures for `/metrics`.
+    Statistics(oneshot::Sender<coracle_engine::Statistics>),
+    /// The state, with the index and term of the last entry in it.
+    State(oneshot::Sender<(View, (u64, u64))>),
+    /// The disk has failed: nothing is durable any more.
+    Failed(String),
+}
+
+impl Message {
+    fn priority(&self) -> Priority {
+        match self {
+            Self::Input(input) => input.priority(),
+            Self::Failed(_) | Self::Statistics(_) => Priority::Urgent,
+            _ => Priority::Ordinary,
+        }
+    }
+}
+
+impl From<Input> for Message {
+    fn from(input: Input) -> Self {
+        Self::Input(input)
+    }
+}
+
+impl From<coracle_disk::Event> for Message {
+    fn from(event: coracle_disk::Event) -> Self {
+        Self::Input(match event {
+            coracle_disk::Event::Persisted(id) => Input::Persisted(id),
+            coracle_disk::Event::Failed(why) => return Self::Failed(why),
+            coracle_disk::Event::Reserve(percent) => Input::Reserve(percent),
+            coracle_disk::Event::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
+            coracle_disk::Event::SnapshotFailed => Input::SnapshotFailed,
+        })
+    }
+}
+
+/// A state on its way from one member to another.
+#[derive(Debug)]
+pub(crate) struct SentSnapshot {
+    pub(crate) from: MemberId,
+    /// The message for Raft once the state has arrived.
+    pub(crate) message: coracle_raft::Message,
+    pub(crate) mark: SnapshotMark,
+    pub(crate) state: Bytes,
+}
 
 /// The sending ends of the queues.
 #[derive(Clone, Debug)]
@@ -62,7 +122,7 @@ impl Inbox {
     }
 
     /// The next message, if one waits.
-    pub(super) fn try_recv(&mut self) -> Option<Message> {
+    pub(crate) fn try_recv(&mut self) -> Option<Message> {
         self.order.next(|priority| match priority {
             Priority::Urgent => self.urgent.try_recv().ok(),
             Priority::Ordinary => self.ordinary.try_recv().ok(),
@@ -81,7 +141,7 @@ impl Inbox {
         }
     }
 
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.urgent.close();
         self.ordinary.close();
     }
