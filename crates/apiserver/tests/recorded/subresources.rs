@@ -127,9 +127,8 @@ fn what_is_not_here_says_so() {
 }
 
 #[test]
-fn a_malformed_list_of_allowed_hosts_is_refused_in_a_pod_in_its_change_and_in_a_template() {
+fn a_malformed_list_of_allowed_hosts_is_refused_in_a_pod_and_in_a_template() {
     let mut server = Server::new();
-    running_pod(&mut server);
     let metadata = json!({"name": "q", "annotations": {"coracle.dev/allowed-hosts": "ftp://example.com"}});
     let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let template = json!({"metadata": {"name": "t"}, "template": pod});
@@ -137,8 +136,31 @@ fn a_malformed_list_of_allowed_hosts_is_refused_in_a_pod_in_its_change_and_in_a_
         let (code, message) = server.fails(Method::Post, path, object);
         assert!(code == 422 && message.contains("annotations[coracle.dev/allowed-hosts]"), "{code} {message}");
     }
-    let change = json!({"metadata": {"annotations": metadata["annotations"]}});
-    assert_eq!(server.merge(&format!("{PODS_PATH}/p"), change).status, 422);
+}
+
+#[test]
+fn no_write_changes_the_annotations_about_a_pods_outgoing_connections() {
+    let mut server = Server::new();
+    let metadata = json!({"name": "p", "annotations": {"coracle.dev/allowed-hosts": "db"}});
+    server.ok(
+        Method::Post,
+        PODS_PATH,
+        json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}}),
+    );
+    for annotations in [
+        json!({"coracle.dev/allowed-hosts": null}),
+        json!({"coracle.dev/tls-authorities": "secret/a"}),
+        json!({"coracle.dev/tls-client-certificate": "a"}),
+    ] {
+        for path in ["p", "p/status"] {
+            let change = json!({"metadata": {"annotations": annotations}});
+            assert_eq!(server.merge(&format!("{PODS_PATH}/{path}"), change).status, 422, "{path} {annotations}");
+        }
+    }
+    let metadata = json!({"name": "p", "annotations": {"coracle.dev/tls-client-certificate": "a"}});
+    let binding = json!({"metadata": metadata, "target": {"kind": "Node", "name": "n1"}});
+    assert_eq!(server.fails(Method::Post, &format!("{PODS_PATH}/p/binding"), binding).0, 422);
+    assert_eq!(server.merge(&format!("{PODS_PATH}/p"), json!({"metadata": {"annotations": {"a": "b"}}})).status, 200);
 }
 
 #[test]

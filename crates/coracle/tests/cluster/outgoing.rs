@@ -21,7 +21,8 @@ const READER: &str = "
 async fn call(cluster: &Cluster, name: &str, annotations: Value, urls: &[&str]) -> String {
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "annotations": annotations},
-        "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "example.com/caller:1", "args": urls}]},
+        "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "example.com/caller:1", "args": urls,
+            "env": [{"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]}]},
     });
     at_last("the pod is taken", PATIENCE, async || cluster.apply(&pod.to_string()).await.ok()).await;
     cluster.wait_for(&format!("pod/{name}"), "phase=Succeeded", PATIENCE).await.unwrap();
@@ -44,6 +45,9 @@ async fn a_guest_lists_pods_with_its_token_and_its_log_explains_each_refusal() {
     let log = call(&cluster, "restricted", allowed, &[&list, "https://kubernetes.default/"]).await;
     let refusal = "coracle.dev/allowed-hosts does not allow a request to https://kubernetes.default:443";
     assert!(log.starts_with("200 ") && log.contains(refusal) && log.contains("HttpRequestDenied"), "{log}");
+
+    let log = call(&cluster, "closed", json!({"coracle.dev/allowed-hosts": ""}), &["http://$(POD_IP):81/"]).await;
+    assert!(log.contains("ConnectionRefused"), "a pod may call itself: {log}");
 
     let log = call(&cluster, "mistaken", json!({"coracle.dev/tls-client-certificate": "absent"}), &[&list]).await;
     assert!(log.contains(r#"secrets "absent": not found"#) && log.contains("ConfigurationError"), "{log}");

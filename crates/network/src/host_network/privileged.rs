@@ -460,7 +460,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_that_is_cut_short_is_an_error() {
-        let mut whole = &b"{\"Lead\":{\"network\":\"10.42.0.0\",\"prefix\":16}}\n"[..];
+        let mut whole = &b"{\"AddRoute\":{\"network\":\"10.42.0.0\",\"prefix\":16}}\n"[..];
         let range = Range::parse("10.42.0.0/16").unwrap();
         assert_eq!(receive(&mut whole).await.unwrap(), Some(Order::AddRoute(range)));
         assert_eq!(receive::<Order>(&mut whole).await.unwrap(), None);

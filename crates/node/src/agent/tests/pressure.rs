@@ -152,15 +152,18 @@ fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path
 }
 
 #[test]
-fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_a_larger_claim_that_does_not() {
+fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_larger_claim() {
     let mut h = Harness::new();
-    for (name, size) in [("database", 600), ("hog", 300)] {
-        h.local_claim(name);
+    for (name, claim, size) in [("database", "database", 600), ("hog", "hog", 300), ("a-reader", "hog", 300)] {
+        h.local_claim(claim);
         h.claim_bytes.insert(name, size * MIB);
-        run(&mut h, name, 0, None, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]}));
+        let mount = json!({"name": "v", "mountPath": "/data", "readOnly": name != claim});
+        let spec = json!({"containers": [{"name": "c", "image": "img", "volumeMounts": [mount]}],
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]});
+        run(&mut h, name, 0, None, spec);
     }
     for second in 0..5 {
-        h.claim_bytes.insert("hog", (300 + 10 * second) * MIB);
+        h.claim_bytes.extend(["hog", "a-reader"].map(|name| (name, (300 + 10 * second) * MIB)));
         measure(&mut h, Signal::NodeDisk, 50 * MIB, 1);
     }
     assert_eq!(h.status("hog")["reason"], "Evicted");

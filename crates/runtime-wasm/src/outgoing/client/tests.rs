@@ -54,7 +54,9 @@ impl RuntimeHost for Servers {
                 _ => {}
             }
             let (near, far) = tokio::io::duplex(4_096);
+            let is_dead = to.host == "dead-at-first" && number == 1;
             tokio::spawn(async move {
+                sleep(if is_dead { 10 * TIMEOUT } else { Duration::ZERO }).await;
                 let (server, _open) = (hyper_util::server::conn::auto::Builder::new(TokioExecutor::new()), open);
                 server.serve_connection(TokioIo::new(far), answer).await
             });
@@ -149,4 +151,22 @@ async fn each_timeout_bounds_its_own_part_of_a_request() {
 async fn a_refused_certificate_has_its_own_error_and_an_explanation() {
     let answer = get(&client(&Arc::default()), "https://stranger/").await;
     assert_eq!(answer, r#"TlsCertificateError Some("unknown authority")"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_http2_connection_is_replaced_with_and_without_a_timeout_of_the_guest() {
+    for first_byte_timeout in [None, Some(SECOND)] {
+        let (client, began) = (client(&Arc::default()), Instant::now());
+        let options = RequestOptions { first_byte_timeout, ..RequestOptions::default() };
+        assert!(!get_with(&client, "https://dead-at-first/", options).await.ends_with('.'));
+        assert!(began.elapsed() < 60 * SECOND, "{:?}", began.elapsed());
+        assert_eq!(get_with(&client, "https://dead-at-first/", options).await, "2 HTTP/2.0 None.");
+    }
+}
+
+#[test]
+fn an_authority_with_a_user_or_an_impossible_port_has_no_destination() {
+    let port = |uri: &str| destination(&uri.parse().unwrap()).map(|(to, _)| to.port);
+    assert_eq!(["https://a/", "http://[::1]/", "http://a:81/"].map(port), [Some(443), Some(80), Some(81)]);
+    assert_eq!(["https://a:65979/", "https://user:word@a/"].map(port), [None, None]);
 }
