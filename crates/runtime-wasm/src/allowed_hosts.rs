@@ -29,14 +29,11 @@ impl HostFilter {
         Ok(Self { allowed, resolved: Mutex::default(), log })
     }
 
-    /// Whether the guest may send a request. A pod may always call itself.
+    /// Whether the guest may send a request to a host outside the pod.
     pub(crate) fn allows_request(&self, transport: Transport, host: &str, port: u16) -> bool {
         let Some(allowed) = &self.allowed else { return true };
         let scheme = if transport == Transport::Https { "https" } else { "http" };
-        allowed.allow(transport, host, port)
-            || host == "localhost"
-            || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
-            || self.refuse(&format!("a request to {scheme}://{host}:{port}"))
+        allowed.allow(transport, host, port) || self.refuse(&format!("a request to {scheme}://{host}:{port}"))
     }
 
     /// Whether a socket may connect or send to an address outside the pod.

@@ -39,7 +39,8 @@ async fn send(net: GuestNetwork, request: Request<WasiBody>, options: RequestOpt
         .filter(|(to, _)| to.host.len() <= HOST_MAX)
         .ok_or(Error::HttpRequestUriInvalid)?;
     let transport = if is_tls { Transport::Https } else { Transport::Http };
-    if !net.platform.hosts.allows_request(transport, &to.host, to.port) {
+    let is_own = to.host == "localhost" || to.host.parse().is_ok_and(|address| net.pod.side(address).is_some());
+    if !is_own && !net.platform.hosts.allows_request(transport, &to.host, to.port) {
         return Err(Error::HttpRequestDenied);
     }
     // A request holds buffers of the host, as a socket does.

@@ -9,6 +9,7 @@ mod update;
 pub(crate) mod warnings;
 
 use coracle_api::json::{entries, items, object_mut, restore, set, text};
+use coracle_api::outgoing;
 use coracle_api::typed::Volume;
 use coracle_api::{Attributes, Status, storage};
 use coracle_base::Now;
@@ -121,8 +122,16 @@ impl Strategy for PodStrategy {
         let path = FieldPath::new("spec");
         let owner = Owner::Pod(text(&object["metadata"], "name"));
         let annotations = &object["metadata"]["annotations"];
-        if old.is_none_or(|old| old["metadata"]["annotations"] != *annotations) {
-            pod_spec::check_own_annotations(annotations, &FieldPath::new("metadata").child("annotations"), causes);
+        let at = || FieldPath::new("metadata").child("annotations");
+        if let Some(old) = old {
+            // The right to label a pod or to write its status must not give it a Secret, or further hosts.
+            for name in [outgoing::ALLOWED_HOSTS, outgoing::AUTHORITIES, outgoing::CLIENT_CERTIFICATE] {
+                if annotations[name] != old["metadata"]["annotations"][name] {
+                    causes.forbidden(&at().key(name), "may not be added, changed or removed after the pod's creation");
+                }
+            }
+        } else {
+            pod_spec::check_own_annotations(annotations, &at(), causes);
         }
         match (old, subresource) {
             (Some(old), "status") => update::check_status(object, old, causes),

@@ -31,7 +31,12 @@ pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
 
 /// The folders of the pod's writable claims of the class `local`.
 pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
-    let writable = pod.spec().volumes().filter(|item| !item.persistent_volume_claim().read_only());
+    let is_written = |name: &str| {
+        let mut mounts = pod.containers().flat_map(|(_, container)| container.volume_mounts());
+        mounts.any(|mount| mount.name() == name && !mount.read_only())
+    };
+    let writable =
+        pod.spec().volumes().filter(|item| !item.persistent_volume_claim().read_only() && is_written(item.name()));
     let bound = writable.filter_map(|item| bound_volume(pod, item, objects).ok());
     let folder = |volume: Value| {
         let volume = PersistentVolume(&volume);

@@ -34,6 +34,9 @@ use crate::sockets::Fault;
 const TIMEOUT: Duration = Duration::from_mins(10);
 /// How long a connection waits for the next request. Most servers wait longer, so the client closes first.
 const IDLE_TIME: Duration = Duration::from_secs(30);
+/// How long an HTTP/2 connection with a request may be silent before a ping, and how long the answer may take. Both are client-go's.
+const PING_AFTER: Duration = Duration::from_secs(30);
+const PING_WAIT: Duration = Duration::from_secs(15);
 /// The most connections that a container keeps. hyper bounds them only for each host, and a guest chooses the hosts.
 const KEPT_MAX: usize = 128;
 /// The most bytes of a response that the host reads ahead of the guest.
@@ -41,12 +44,18 @@ const READ_AHEAD_BYTES: u32 = 256 << 10;
 /// The window of an HTTP/2 connection. It has room for all of a pod's requests, so an unread response stalls no other.
 const CONNECTION_WINDOW_BYTES: u32 = READ_AHEAD_BYTES * 1_024;
 
-/// The host and port of a URI, and whether it asks for TLS.
+/// The host and port of a URI, and whether it asks for TLS. `None` if the authority has a user or an impossible port.
 pub(super) fn destination(uri: &Uri) -> Option<(Destination, bool)> {
     let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
+    let after_host = uri.authority()?.as_str().strip_prefix(uri.host()?)?;
+    let port = match after_host {
+        "" | ":" if is_tls => 443,
+        "" | ":" => 80,
+        port => port.strip_prefix(':')?.parse().ok()?,
+    };
     // An IPv6 address stands in brackets in a URI, and without them in a destination.
     let host = uri.host()?.trim_start_matches('[').trim_end_matches(']').to_owned();
-    Some((Destination { host, port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }) }, is_tls))
+    Some((Destination { host, port }, is_tls))
 }
 
 /// Sends the requests of one container. No other container shares its connections.
@@ -102,9 +111,11 @@ impl HttpClient {
         let early = timeout(options.connect_timeout.unwrap_or(TIMEOUT), connecting).await;
         let response = match early.map_err(|_| Error::ConnectionTimeout)? {
             Some(response) => response,
-            None => timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response)
-                .await
-                .map_err(|_| Error::ConnectionReadTimeout)?,
+            None => timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response).await.map_err(|_| {
+                // The connection may be dead, and an HTTP/2 connection would take the next request as well.
+                connection.connection_metadata().iter().for_each(Connected::poison);
+                Error::ConnectionReadTimeout
+            })?,
         };
         let response = response.map_err(|error| failure(&error)).inspect_err(|failure| {
             // Idle connections may hold the descriptors that this request lacks.
@@ -127,6 +138,9 @@ impl HttpClient {
         let pool = pool.get_or_insert_with(|| {
             let connections = Arc::new(());
             let client = Client::builder(Tasks(self.dialer.io.clone()))
+                .timer(TokioTimer::new())
+                .http2_keep_alive_interval(PING_AFTER)
+                .http2_keep_alive_timeout(PING_WAIT)
                 .pool_timer(TokioTimer::new())
                 .pool_idle_timeout(IDLE_TIME)
                 .http1_max_buf_size(READ_AHEAD_BYTES as usize)
