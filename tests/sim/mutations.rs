@@ -10,7 +10,7 @@ use coracle_sim::swarm::Plan;
 /// Every fault with the first seed that shows it.
 const CAUGHT: [(Mutation, u64); 14] = [
     (Mutation::SkippedFsync, 1),
-    (Mutation::WordBeforeFsync, 15),
+    (Mutation::WordBeforeFsync, 20),
     (Mutation::AnswerBeforeCommit, 1),
     (Mutation::AppliedTwice, 2),
     (Mutation::StaleRead, 1),
@@ -19,7 +19,7 @@ const CAUGHT: [(Mutation, u64); 14] = [
     (Mutation::LostWatchEvent, 1),
     (Mutation::RevisionReused, 6),
     (Mutation::ForwardedTwice, 7),
-    (Mutation::VoteForgotten, 134),
+    (Mutation::VoteForgotten, 6),
     (Mutation::HalfSnapshot, 1),
     (Mutation::OldLeaderActs, 1),
     (Mutation::ReadyAtOnce, 3),

@@ -11,6 +11,8 @@ pub const ALLOWED_HOSTS: &str = "coracle.dev/allowed-hosts";
 pub const AUTHORITIES: &str = "coracle.dev/tls-authorities";
 /// The name of the Secret whose `tls.crt` and `tls.key` the node shows to HTTPS servers.
 pub const CLIENT_CERTIFICATE: &str = "coracle.dev/tls-client-certificate";
+/// All three. They are fixed when the pod is created.
+pub const ANNOTATIONS: [&str; 3] = [ALLOWED_HOSTS, AUTHORITIES, CLIENT_CERTIFICATE];
 
 /// The most entries of [`ALLOWED_HOSTS`]. Each request is compared with all of them.
 const HOSTS_MAX: usize = 256;

@@ -444,6 +444,7 @@ pub(crate) fn run(controller: &mut dyn Controller, key: &str, world: &mut World)
             &key,
         );
         if outcome.actions.is_empty() {
+            assert_ne!(outcome.requeue_after, Some(Duration::ZERO), "the leader would reconcile {key} without a pause");
             return;
         }
         writeln!(world.log, "# round {round}").unwrap();

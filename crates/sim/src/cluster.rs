@@ -14,6 +14,8 @@ use crate::history::{Access, History, Outcome, Ticket};
 use crate::world::{Flow, Origin, World};
 use crate::{Builder, Class, Script, manifest, render};
 
+/// How often [`TestCluster::apply`] repeats a request that a member without a majority refused.
+const APPLY_RETRIES: usize = 5;
 /// Events after which a run that was to end is not going to.
 const STEPS_MAX: u64 = 20_000_000;
 /// The longest that [`TestCluster::run_until`] lets time pass.
@@ -177,7 +179,14 @@ impl TestCluster {
         for object in manifest::objects(text) {
             let request = manifest::request(self.view(), object);
             let (method, path) = (request.method, request.path.clone());
-            let response = self.request(request);
+            let mut response = self.request(request.clone());
+            // A member notices a moment late that its majority is back, so a user tries again.
+            for _ in 0..APPLY_RETRIES {
+                if response.failure().is_some_and(|status| status.message.starts_with("no majority")) {
+                    self.advance(Duration::from_secs(1));
+                    response = self.request(request.clone());
+                }
+            }
             if let Some(status) = response.failure() {
                 panic!("{method:?} {path}: {}", status.message);
             }

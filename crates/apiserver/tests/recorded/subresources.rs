@@ -159,7 +159,8 @@ fn no_write_changes_the_annotations_about_a_pods_outgoing_connections() {
     }
     let metadata = json!({"name": "p", "annotations": {"coracle.dev/tls-client-certificate": "a"}});
     let binding = json!({"metadata": metadata, "target": {"kind": "Node", "name": "n1"}});
-    assert_eq!(server.fails(Method::Post, &format!("{PODS_PATH}/p/binding"), binding).0, 422);
+    let (_, message) = server.fails(Method::Post, &format!("{PODS_PATH}/p/binding"), binding);
+    assert!(message.ends_with("may not be set by a binding"), "{message}");
     assert_eq!(server.merge(&format!("{PODS_PATH}/p"), json!({"metadata": {"annotations": {"a": "b"}}})).status, 200);
 }
 

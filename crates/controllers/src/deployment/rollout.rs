@@ -25,7 +25,9 @@ impl Rollout<'_> {
         if recreates(self.value) {
             return self.replicas;
         }
-        let room = self.replicas + self.max_surge - self.total();
+        // An old set may still have pods above its size. Kubernetes ignores them, and so exceeds `maxSurge` for a moment.
+        let surplus = |index: usize| (self.sets[index].status().replicas() - self.sets[index].target).max(0);
+        let room = self.replicas + self.max_surge - self.total() - self.old().map(surplus).sum::<i64>();
         if room <= 0 { current } else { current + room.min(self.replicas - current).max(0) }
     }
 

@@ -117,7 +117,7 @@ impl Rollout<'_> {
                 }
             } else if reason == TIMED_OUT || (overdue && reason != NEW_SET_AVAILABLE) {
                 self.set_condition(PROGRESSING, "False", TIMED_OUT, &format!("{subject} has timed out progressing."));
-            } else if let Some(last) = last_progress {
+            } else if let Some(last) = last_progress.filter(|_| !overdue) {
                 self.outcome.requeue_after = Some((last + deadline).saturating_since(now));
             }
         }

@@ -65,6 +65,31 @@ fn a_rolling_update_never_has_too_few_available_or_too_many_pods() {
 }
 
 #[test]
+fn the_new_set_grows_only_after_the_old_one_has_deleted_its_surplus() {
+    let mut h = harness("deployment/web replicas=4");
+    run_to_the_end(&mut h);
+    h.apply("deployment/web image=v2");
+    // The ReplicaSets' controller lags behind.
+    for _ in 0..5 {
+        crate::testing::run(&mut DeploymentController, "deployment/web", &mut h.world);
+    }
+    assert_eq!(sizes(&h), [3, 1]);
+    h.run_until_idle();
+    assert_eq!(sizes(&h), [3, 2]);
+}
+
+#[test]
+fn an_undo_long_after_the_last_progress_does_not_keep_the_leader_busy() {
+    let mut h = harness("deployment/web replicas=1 spec.progressDeadlineSeconds=600");
+    run_to_the_end(&mut h);
+    h.apply("deployment/web image=v2");
+    run_to_the_end(&mut h);
+    h.advance(Duration::from_secs(601));
+    h.apply("deployment/web image=v1");
+    crate::testing::run(&mut DeploymentController, "deployment/web", &mut h.world);
+}
+
+#[test]
 fn undo_takes_the_earlier_set_again_with_a_new_revision() {
     let mut h = harness("deployment/web replicas=1");
     run_to_the_end(&mut h);

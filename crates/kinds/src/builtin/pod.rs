@@ -125,7 +125,7 @@ impl Strategy for PodStrategy {
         let at = || FieldPath::new("metadata").child("annotations");
         if let Some(old) = old {
             // The right to label a pod or to write its status must not give it a Secret, or further hosts.
-            for name in [outgoing::ALLOWED_HOSTS, outgoing::AUTHORITIES, outgoing::CLIENT_CERTIFICATE] {
+            for name in outgoing::ANNOTATIONS {
                 if annotations[name] != old["metadata"]["annotations"][name] {
                     causes.forbidden(&at().key(name), "may not be added, changed or removed after the pod's creation");
                 }

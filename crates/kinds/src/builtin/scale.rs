@@ -1,6 +1,7 @@
 //! The bodies of subresources: Scale (`/scale`) and Binding (`/binding`).
 
 use coracle_api::json::text;
+use coracle_api::outgoing;
 use serde_json::{Value, json};
 
 use crate::rules::Check::Nonnegative;
@@ -40,6 +41,11 @@ impl Strategy for BindingStrategy {
             causes.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
         }
         causes.text(target, &path, "name").required();
+        // The pod gets the annotations of its binding, and these are fixed at its creation.
+        for name in outgoing::ANNOTATIONS.into_iter().filter(|name| !object["metadata"]["annotations"][name].is_null())
+        {
+            causes.forbidden(&FieldPath::new("metadata").child("annotations").key(name), "may not be set by a binding");
+        }
     }
 }
 

@@ -70,7 +70,7 @@ fn client(servers: &Arc<Servers>) -> HttpClient {
     HttpClient::new(Arc::clone(servers) as _, "pod".into(), OpenFiles::default(), io)
 }
 
-async fn get_with(client: &HttpClient, uri: &str, options: RequestOptions) -> String {
+async fn fetch(client: &HttpClient, uri: &str, options: RequestOptions) -> String {
     let body = Empty::new().map_err(Error::from).boxed_unsync();
     let request = Request::get(uri).header(header::HOST, "as wasmtime sets it").body(body).unwrap();
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
@@ -87,7 +87,7 @@ async fn get_with(client: &HttpClient, uri: &str, options: RequestOptions) -> St
 }
 
 async fn get(client: &HttpClient, uri: &str) -> String {
-    get_with(client, uri, RequestOptions::default()).await
+    fetch(client, uri, RequestOptions::default()).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +137,7 @@ async fn each_timeout_bounds_its_own_part_of_a_request() {
     for (slow, _, error) in parts {
         for (bounded, options, _) in parts {
             let began = Instant::now();
-            let answer = get_with(&client, slow, options).await;
+            let answer = fetch(&client, slow, options).await;
             if bounded == slow {
                 assert_eq!((answer.as_str(), began.elapsed().as_secs()), (error, 1));
             } else {
@@ -158,9 +158,9 @@ async fn a_dead_http2_connection_is_replaced_with_and_without_a_timeout_of_the_g
     for first_byte_timeout in [None, Some(SECOND)] {
         let (client, began) = (client(&Arc::default()), Instant::now());
         let options = RequestOptions { first_byte_timeout, ..RequestOptions::default() };
-        assert!(!get_with(&client, "https://dead-at-first/", options).await.ends_with('.'));
+        assert!(!fetch(&client, "https://dead-at-first/", options).await.ends_with('.'));
         assert!(began.elapsed() < 60 * SECOND, "{:?}", began.elapsed());
-        assert_eq!(get_with(&client, "https://dead-at-first/", options).await, "2 HTTP/2.0 None.");
+        assert_eq!(fetch(&client, "https://dead-at-first/", options).await, "2 HTTP/2.0 None.");
     }
 }
 
