@@ -148,7 +148,7 @@ fn a_container_that_does_not_end_when_asked_is_killed_when_its_grace_is_over() {
     let mut c = cluster();
     c.script("stubborn", Script { stop_after: None, ..Script::runs() });
     c.apply("pod/web image=stubborn terminationGracePeriodSeconds=20");
-    c.settle();
+    c.run_until_idle();
     c.delete("pod/web", coracle_sim::Propagation::Background);
     c.advance(secs(19));
     assert!(c.get("pod/web").is_some());

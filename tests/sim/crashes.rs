@@ -28,7 +28,7 @@ fn a_rollout_goes_on_where_it_was_when_the_member_died() {
     c.crash_member();
     c.advance(secs(2));
     c.restart_member();
-    c.settle();
+    c.run_until_idle();
     c.run_until_converged();
     c.check(
         "deployment/web pods",
@@ -52,7 +52,7 @@ fn snapshots_stand_for_the_log_before_them() {
     c.run_until_converged();
     c.crash_member();
     c.restart_member();
-    c.settle();
+    c.run_until_idle();
     let padding = c.get("configmap/settings").unwrap()["data"]["padding"].as_str().map(str::len);
     assert_eq!(padding, Some(4059));
     c.run_until_converged();

@@ -39,7 +39,7 @@ fn each_pod_is_counted_once_wherever_the_member_dies() {
         c.crash_member();
         c.advance(secs(2));
         c.restart_member();
-        c.settle();
+        c.run_until_idle();
         assert_eq!(until(&mut c, "Complete"), json!([5, null]), "seed {seed}");
         assert_eq!(c.list("pods").len(), 5, "seed {seed}");
     }

@@ -68,7 +68,7 @@ fn a_node_that_is_cut_off_for_a_moment_keeps_its_pods() {
 fn a_pod_deleted_while_its_node_is_cut_off_is_stopped_when_it_is_back() {
     let mut c = TestCluster::members(1).nodes(1).seed(1).build();
     c.apply("pod/web image=v1");
-    c.settle();
+    c.run_until_idle();
     c.cut_node("node-1");
     c.delete("pod/web", coracle_sim::Propagation::Background);
     c.advance(mins(1));
@@ -132,7 +132,7 @@ fn a_node_that_starts_again_starts_its_containers_again_and_counts_it() {
 fn a_node_runs_and_restarts_its_pods_without_an_api_server() {
     let mut c = TestCluster::members(1).nodes(1).seed(1).script("flaky", Script::exits(secs(100), 1)).build();
     c.apply("pod/web image=flaky");
-    c.settle();
+    c.run_until_idle();
     c.crash_member();
     c.advance(mins(8));
     c.restart_member();

@@ -126,7 +126,7 @@ fn a_rollout_to_an_image_that_cannot_be_had_stops_and_leaves_the_old_pods_servin
 fn a_stalled_rollout_is_reported_at_its_deadline_and_not_before() {
     let mut c = TestCluster::members(1).seed(1).build();
     c.apply("deployment/web replicas=1 progressDeadlineSeconds=600");
-    c.settle();
+    c.run_until_idle();
     c.advance(secs(598));
     c.check(
         "deployment/web conditions",

@@ -49,7 +49,7 @@ fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
             c.crash_member();
             c.advance(std::time::Duration::from_millis(rng.below(3_000)));
             c.restart_member();
-            c.settle();
+            c.run_until_idle();
             let image = if kill % 2 == 0 { "v2" } else { "v1" };
             c.apply(&format!("deployment/web image={image} replicas={}", 2 + rng.below(5)));
             if rng.below(3) == 0 {

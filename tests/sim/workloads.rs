@@ -36,7 +36,7 @@ fn restart_member(c: &mut TestCluster) {
     c.crash_member();
     c.advance(secs(1));
     c.restart_member();
-    c.settle();
+    c.run_until_idle();
 }
 
 #[test]

@@ -328,7 +328,7 @@ impl Leader {
         self.advance(id, now);
     }
 
-    /// Sends the actions that are ready, and ends the flight once all are settled.
+    /// Sends the actions that are ready, and ends the flight once all have finished.
     fn advance(&mut self, id: u64, now: Now) {
         while let Some(flight) = self.flights.get_mut(&id) {
             let Some((index, action)) = flight.execution.next_ready() else {

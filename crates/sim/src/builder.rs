@@ -142,7 +142,7 @@ impl Builder {
             config.annotations.insert("kwok.x-k8s.io/node".into(), "fake".into());
             cluster.register(&config);
         }
-        cluster.settle();
+        cluster.run_until_idle();
         cluster.world.history = History::default();
         cluster
     }

@@ -73,12 +73,12 @@ impl TestCluster {
 
     /// Completes all work in flight, so that only timers remain. This takes the milliseconds that disks and the network take.
     #[track_caller]
-    pub fn settle(&mut self) {
+    pub fn run_until_idle(&mut self) {
         let start = self.world.steps;
         while !self.world.is_idle() {
             let Some(due) = self.world.next_due() else { break };
             self.world.step(due);
-            assert!(self.world.steps - start < STEPS_MAX, "the cluster does not settle");
+            assert!(self.world.steps - start < STEPS_MAX, "the cluster does not become idle");
         }
     }
 
@@ -86,7 +86,7 @@ impl TestCluster {
     #[track_caller]
     pub fn advance(&mut self, duration: Duration) {
         self.run_for(duration);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Advances time, and stops with work still in flight.

@@ -49,7 +49,7 @@ const INVITATION_SECONDS: u64 = 24 * 3600;
 /// Where the data directory has that token: it lets machines in, so that only the user may read it.
 const INVITATION: &str = "invitation.token";
 /// How often the connections to the other members are looked at.
-const ATTENDANCE_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBER_HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `up` reads the list of members.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -418,7 +418,7 @@ fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> 
 async fn announce_members(cluster: &Cluster) {
     let mut known = cluster.member_health();
     loop {
-        tokio::time::sleep(ATTENDANCE_INTERVAL).await;
+        tokio::time::sleep(MEMBER_HEALTH_INTERVAL).await;
         for line in known.update(cluster.member_health()) {
             say(&line);
         }

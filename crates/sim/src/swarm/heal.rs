@@ -44,11 +44,11 @@ impl Run<'_> {
         let membership = statuses.iter().max_by_key(|status| status.applied)?.membership.clone();
         let agreed = statuses.iter().all(|status| status.membership == membership);
         let members = membership.members();
-        let settled = self.c.member_ids().into_iter().all(|id| {
+        let is_stable = self.c.member_ids().into_iter().all(|id| {
             let goes = self.removed.contains(&id);
             members.contains(&id) != goes
         });
-        let spare = agreed && settled && !membership.is_joint() && membership.voters.len() >= 3;
+        let spare = agreed && is_stable && !membership.is_joint() && membership.voters.len() >= 3;
         spare.then(|| self.pick(&membership.voters))
     }
 
