@@ -89,7 +89,11 @@ fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so(
     until_tainted(&cluster, "pid-pressure");
     let writer = cluster.wait("it is evicted", &format!("{PODS}/writer"), |pod| pod["status"]["reason"] == "Evicted");
     assert!(writer["status"]["message"].to_string().contains("low on resource: ephemeral-storage"), "{writer}");
-    assert!(cluster.coracle(&["image", "inspect", "unused"]).ok().contains("Compiled:        not yet"));
+    // A node that still starts its pods keeps all images, so the first round may remove none.
+    eventually("the unused image has lost its compiled code", || {
+        let details = cluster.coracle(&["image", "inspect", "unused"]).ok();
+        if details.contains("Compiled:        not yet") { Ok(()) } else { Err(details) }
+    });
     assert!(!cluster.coracle(&["image", "inspect", "idle"]).ok().contains("not yet"));
     until_running(&cluster, "idle");
 

@@ -55,6 +55,7 @@ pub(super) fn reserve(options: &ClusterBuilder, config: &mut NodeConfig) -> Resu
 /// Measures the machine of one node.
 #[derive(Debug)]
 pub(super) struct Meter {
+    #[cfg_attr(not(feature = "docker"), expect(dead_code, reason = "it names the folder of Docker Engine"))]
     pub(super) images: Arc<Images>,
     pub(super) shutdown: tokio_util::sync::CancellationToken,
     pub(super) node: String,
