@@ -1,4 +1,4 @@
-//! A kube-rs operator for a resource of its own, tested in one process under virtual time. It covers the definition with a
+//! The kube-rs operator of `operator.rs`, tested in one process under virtual time. It covers the definition with a
 //! CEL rule, the status, a finalizer, and an owned Deployment whose pods start.
 //!
 //! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example operator_test` shows it.
@@ -13,100 +13,14 @@ use kube::api::{Api, DeleteParams, ListParams, PostParams};
 
 use self::operator::{Website, WebsiteSpec};
 
-/// The operator under test. It knows nothing of Coracle.
-mod operator {
-    use std::sync::Arc;
-    use std::time::Duration;
-
-    use futures_util::StreamExt as _;
-    use k8s_openapi::api::apps::v1::Deployment;
-    use k8s_openapi::api::core::v1::ConfigMap;
-    use kube::api::{Api, Patch, PatchParams};
-    use kube::runtime::controller::{Action, Controller};
-    use kube::runtime::finalizer::{self, Event, finalizer};
-    use kube::runtime::watcher::Config;
-    use kube::{Client, CustomResource, KubeSchema, Resource as _, ResourceExt as _};
-    use schemars::JsonSchema;
-    use serde::{Deserialize, Serialize};
-    use serde_json::{Value, json};
-
-    /// A web server under a host name.
-    #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize)]
-    #[kube(group = "example.com", version = "v1", kind = "Website", namespaced, status = "WebsiteStatus")]
-    pub(crate) struct WebsiteSpec {
-        #[x_kube(validation = Rule::new("self == oldSelf").message("the host is immutable"))]
-        pub(crate) host: String,
-        pub(crate) replicas: i32,
-    }
-
-    #[derive(JsonSchema, Clone, Debug, Deserialize, Serialize)]
-    pub(crate) struct WebsiteStatus {
-        ready: i32,
-    }
-
-    /// Runs until it is dropped.
-    pub(crate) async fn run(client: Client) {
-        Controller::new(Api::<Website>::all(client.clone()), Config::default())
-            .owns(Api::<Deployment>::all(client.clone()), Config::default())
-            .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(5)), Arc::new(client))
-            .for_each(|_| std::future::ready(()))
-            .await;
-    }
-
-    async fn reconcile(website: Arc<Website>, client: Arc<Client>) -> Result<Action, finalizer::Error<kube::Error>> {
-        let websites = Api::namespaced((*client).clone(), &website.namespace().unwrap_or_default());
-        let handle = |event: Event<Website>| async {
-            match event {
-                Event::Apply(website) => {
-                    publish(&client, &website, json!({&website.spec.host: website.name_any()})).await?;
-                    let status = json!({"status": WebsiteStatus { ready: deploy(&client, &website).await? }});
-                    websites.patch_status(&website.name_any(), &PatchParams::default(), &Patch::Merge(status)).await?;
-                }
-                Event::Cleanup(website) => publish(&client, &website, json!({})).await?,
-            }
-            Ok(Action::await_change())
-        };
-        Box::pin(finalizer(&websites, "example.com/hosts", website, handle)).await
-    }
-
-    /// Sets a website's entries in a ConfigMap that all websites share. No garbage collector removes them, so the finalizer does.
-    async fn publish(client: &Client, website: &Website, entries: Value) -> kube::Result<()> {
-        let hosts = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "hosts"}, "data": entries});
-        let manager = PatchParams::apply(&website.uid().unwrap_or_default());
-        Api::<ConfigMap>::default_namespaced(client.clone())
-            .patch("hosts", &manager, &Patch::Apply(hosts))
-            .await
-            .map(drop)
-    }
-
-    /// Applies the website's Deployment, and returns the number of its ready pods.
-    async fn deploy(client: &Client, website: &Website) -> kube::Result<i32> {
-        let name = website.name_any();
-        let wanted = json!({
-            "apiVersion": "apps/v1", "kind": "Deployment",
-            "metadata": {"name": name, "ownerReferences": [website.controller_owner_ref(&())]},
-            "spec": {
-                "replicas": website.spec.replicas,
-                "selector": {"matchLabels": {"website": name}},
-                "template": {
-                    "metadata": {"labels": {"website": name}},
-                    "spec": {"containers": [{"name": "web", "image": "example.com/web:1"}]},
-                },
-            },
-        });
-        let deployments = Api::<Deployment>::namespaced(client.clone(), &website.namespace().unwrap_or_default());
-        let deployment =
-            deployments.patch(&name, &PatchParams::apply("website-operator"), &Patch::Apply(wanted)).await?;
-        Ok(deployment.status.and_then(|status| status.ready_replicas).unwrap_or(0))
-    }
-}
+mod operator;
 
 /// A cluster with the definition, the running operator, and the website `shop`.
 async fn cluster_with_shop(nodes: usize) -> anyhow::Result<Cluster> {
     let builder = Cluster::builder().clock(ClusterClock::Virtual).nodes(0).fake_nodes(nodes).seed(1);
     let cluster = builder.crd(Website::crd()).start().await?;
     tokio::spawn(operator::run(cluster.client()));
-    let shop = Website::new("shop", WebsiteSpec { host: "shop.example.com".into(), replicas: 2 });
+    let shop = Website::new("shop", WebsiteSpec { host: "shop.example.com".into(), replicas: 2, cache: false });
     Api::default_namespaced(cluster.client()).create(&PostParams::default(), &shop).await?;
     Ok(cluster)
 }

@@ -103,8 +103,12 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
     let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
     let library = std::fs::read(guests.join("library.wasm"))?;
     let interface = Interface::new(["bench:calls/host@1.0.0"], host::add_to_linker::<_, HasCaller<u32>>, |_| 1);
-    let builder = Cluster::builder().interface(interface.unrestricted()).image("library", library.clone());
-    let cluster = builder.image("echo", std::fs::read(guests.join("echo3.wasm"))?).start().await?;
+    let builder =
+        |interface: Interface| Cluster::builder().interface(interface.unrestricted()).image("library", library.clone());
+    // The service behind the proxy imports nothing that may block its thread, and neither does this library.
+    let cluster = builder(interface.clone().non_blocking()).image("echo", std::fs::read(guests.join("echo3.wasm"))?);
+    let (cluster, other) = (cluster.start().await?, builder(interface).start().await?);
+    let blocking = serve(&other, "pooled", "library", "pooled").await?;
     let (pooled, per_call) =
         (serve(&cluster, "pooled", "library", "pooled").await?, serve(&cluster, "new", "library", "per-call").await?);
     serve(&cluster, "http", "echo", "pooled").await?;
@@ -115,7 +119,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
         async move { anyhow::Ok((pre.instantiate_async(&mut store).await.map_err(plain)?, store)) }
     };
 
-    let mut times = [const { Vec::new() }; 6];
+    let mut times = [const { Vec::new() }; 7];
     for _ in 0..ROUNDS {
         let bare_host = each(1, HOST_CALLS, |calls| {
             let bare = bare();
@@ -126,7 +130,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             }
         });
         let own_host = each(1, HOST_CALLS, |calls| {
-            let client = pooled.clone();
+            let client = blocking.clone();
             async move {
                 let call = client.call(async move |mut store, instance| {
                     Library::new(&mut store, &instance)?.call_repeat(&mut store, calls).await
@@ -155,19 +159,31 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
                 Ok(())
             }
         });
-        let (own, new) = (
+        let (own, may_block, new) = (
             each(AT_ONCE, 2_000, |calls| echo(pooled.clone(), calls)),
+            each(AT_ONCE, 1_000, |calls| echo(blocking.clone(), calls)),
             each(AT_ONCE, 200, |calls| echo(per_call.clone(), calls)),
         );
-        let round = [bare_host.await?, own_host.await?, bare_export.await?, own.await?, new.await?, proxied.await?];
+        let round = [
+            bare_host.await?,
+            own_host.await?,
+            bare_export.await?,
+            own.await?,
+            may_block.await?,
+            new.await?,
+            proxied.await?,
+        ];
         times.iter_mut().zip(round).for_each(|(times, time)| times.push(time));
     }
     cluster.shutdown().await;
-    let [bare_host, own_host, bare_export, own, new, proxied] = times.map(|times| median(times).as_secs_f64() * 1e3);
+    other.shutdown().await;
+    let [bare_host, own_host, bare_export, own, may_block, new, proxied] =
+        times.map(|times| median(times).as_secs_f64() * 1e3);
     report.figure("a guest calls its host: bare wasmtime", bare_host * 1e3, "ns", Target::None);
     report.figure("the same in Coracle, beside that", own_host / bare_host, "times", Target::AtMost(1.3));
     report.figure("the host calls an export with 1 KiB: bare wasmtime", bare_export, "µs", Target::None);
     report.figure("the same through a Service, pooled instances", own, "µs", Target::None);
+    report.figure("the same if an imported interface may block", may_block, "µs", Target::None);
     report.figure("the same with a new instance for each call", new, "µs", Target::None);
     report.figure("HTTP through the API's proxy", proxied, "µs", Target::None);
     report.figure(

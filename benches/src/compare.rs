@@ -14,6 +14,8 @@ use crate::report::process_cpu;
 use crate::scale::{Fleet, progress};
 use crate::{Report, Target};
 
+pub mod guests;
+
 const ROUNDS: usize = 7;
 const PODS: usize = 5_000;
 /// As many pods on each node as in Kubernetes' largest cluster.
@@ -32,34 +34,50 @@ const ROWS: [(&str, Target); 4] = [
     ("a get of it", Target::AtMost(1.0)),
 ];
 
-/// Measures both binaries.
+/// Measures the control plane of both binaries.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
+    in_turns(report, ROWS, async |program, _| {
+        let (plain, with_operator) = (pod(program, false).await?, pod(program, true).await?);
+        let [create, get] = requests(program).await?;
+        Ok([plain, with_operator, create, get])
+    })
+    .await
+}
+
+/// One of the two binaries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Side {
+    Measured,
+    Baseline,
+}
+
+/// Runs the rounds, and reports each row. `times` gives one binary's microseconds for each row.
+async fn in_turns<const N: usize>(
+    report: &mut Report,
+    rows: [(&str, Target); N],
+    times: impl AsyncFn(&Path, Side) -> anyhow::Result<[f64; N]>,
+) -> anyhow::Result<()> {
     let programs = [program::named(program::MEASURED)?, program::named("CORACLE_BENCH_BASELINE")?];
-    let mut rows: [Vec<[f64; 2]>; ROWS.len()] = Default::default();
+    let mut rounds = Vec::new();
     for number in 0..ROUNDS {
+        let (mut round, mut order) = ([[0.0; N]; 2], [Side::Measured, Side::Baseline]);
         // The second of two runs may profit from the first, or suffer from it.
-        let order = [number % 2, 1 - number % 2];
-        let mut times = [[0.0; 2]; ROWS.len()];
-        for (row, has_operator) in [false, true].into_iter().enumerate() {
-            for side in order {
-                times[row][side] = pod(&programs[side], has_operator).await?;
-            }
-        }
+        order.rotate_left(number % 2);
         for side in order {
-            [times[2][side], times[3][side]] = requests(&programs[side]).await?;
+            round[side as usize] = times(&programs[side as usize], side).await?;
         }
-        progress(&format!("round {number}, microseconds of the program and of the baseline: {times:.0?}"));
-        rows.iter_mut().zip(times).for_each(|(row, pair)| row.push(pair));
+        progress(&format!("round {number}, microseconds of the program and of the baseline: {round:.0?}"));
+        rounds.push(round);
     }
-    for ((what, target), row) in ROWS.into_iter().zip(rows) {
-        let median = |figure: fn([f64; 2]) -> f64| {
-            let mut figures: Vec<f64> = row.iter().copied().map(figure).collect();
+    for (row, (what, target)) in rows.into_iter().enumerate() {
+        let median = |figure: fn(f64, f64) -> f64| {
+            let mut figures: Vec<f64> = rounds.iter().map(|[own, baseline]| figure(own[row], baseline[row])).collect();
             figures.sort_by(f64::total_cmp);
             figures[ROUNDS / 2]
         };
-        report.figure(what, median(|[own, _]| own), "us", Target::None);
-        report.figure("  the baseline", median(|[_, baseline]| baseline), "us", Target::None);
-        report.figure("  ratio", median(|[own, baseline]| own / baseline), "", target);
+        report.figure(what, median(|own, _| own), "us", Target::None);
+        report.figure("  the baseline", median(|_, baseline| baseline), "us", Target::None);
+        report.figure("  ratio", median(|own, baseline| own / baseline), "", target);
     }
     Ok(())
 }

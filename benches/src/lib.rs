@@ -11,6 +11,7 @@ pub mod cpu;
 pub mod definitions;
 pub mod deletions;
 pub mod deployment;
+pub mod envtest;
 pub mod jobs;
 pub mod languages;
 pub mod lists;

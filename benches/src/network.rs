@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Full};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -68,16 +68,25 @@ pub(crate) fn own_address() -> anyhow::Result<IpAddr> {
 
 /// A server that answers every request with the same few bytes.
 async fn backend() -> anyhow::Result<SocketAddr> {
+    backend_with(None).await
+}
+
+/// The same with HTTP/1.1 and HTTP/2 over TLS, if there is an acceptor.
+pub(crate) async fn backend_with(tls: Option<tokio_rustls::TlsAcceptor>) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind((own_address()?, 0)).await?;
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let _ = stream.set_nodelay(true);
+            let (_, tls) = (stream.set_nodelay(true), tls.clone());
             tokio::spawn(async move {
                 let answer = hyper::service::service_fn(|_| async {
                     Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(Bytes::from_static(b"hello"))))
                 });
-                let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
+                let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+                match tls {
+                    Some(tls) => server.serve_connection(TokioIo::new(tls.accept(stream).await?), answer).await,
+                    None => server.http1_only().serve_connection(TokioIo::new(stream), answer).await,
+                }
             });
         }
     });

@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use tokio::time::sleep;
 
 use crate::load::Api;
+use crate::report::process_cpu;
 
 /// The variable that names the measured binary.
 pub(crate) const MEASURED: &str = "CORACLE_BENCH_PROGRAM";
@@ -100,6 +101,16 @@ impl Node {
 
     pub(crate) fn pid(&self) -> u32 {
         self.process.0.id()
+    }
+
+    /// Waits for half a second in which the process uses no tick of the processor.
+    pub(crate) async fn until_idle(&self) -> anyhow::Result<()> {
+        until("the node is idle", async || {
+            let before = process_cpu(self.pid()).ok()?;
+            sleep(Duration::from_millis(500)).await;
+            (process_cpu(self.pid()).ok()? == before).then_some(())
+        })
+        .await
     }
 
     /// The binary, as a client of this cluster.

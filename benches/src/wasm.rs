@@ -14,7 +14,7 @@ mod from_zero;
 mod hostile;
 mod ingress;
 mod port;
-mod serving;
+pub(crate) mod serving;
 mod shares;
 mod short;
 

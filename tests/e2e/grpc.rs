@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
-use crate::harness::{Embedded, eventually, finish};
+use crate::harness::{Embedded, eventually, finish, wasi3_service};
 use crate::tests;
 
 tests! {
@@ -26,19 +26,8 @@ service Echo {
 }
 "#;
 
-/// The service of `crates/runtime-wasm/tests/programs/wasi3`, in the folder where that crate's tests build it.
-fn guest() -> Vec<u8> {
-    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml");
-    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/wasi3");
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--locked", "--release", "--examples", "--target", "wasm32-wasip2"]);
-    cargo.args(["--manifest-path", manifest, "--target-dir", target]).env_remove("CARGO_ENCODED_RUSTFLAGS");
-    assert!(cargo.status().expect("cargo runs").success(), "the guest does not build");
-    std::fs::read(format!("{target}/wasm32-wasip2/release/examples/service.wasm")).expect("it is there")
-}
-
 fn grpcurl_calls_a_guest_through_a_node_port_a_service_and_the_ingress() {
-    let guest = guest();
+    let guest = wasi3_service();
     let cluster = Embedded::with(|builder, ip| {
         builder.image("example.com/echo:1", guest).ingress_http((ip, HTTP).into()).ingress_https((ip, HTTPS).into())
     });

@@ -1,11 +1,9 @@
 //! The guests' key-value store: one suite on both backends, a failing server, scopes, and `coracle kv`.
 
-use std::process::Command;
-
 use expect_test::expect;
 use serde_json::{Value, json};
 
-use crate::harness::{Embedded, Redis, User, eventually, unique};
+use crate::harness::{Embedded, Redis, User, eventually, test_guest, unique};
 use crate::tests;
 
 tests! {
@@ -21,13 +19,7 @@ const SERVER: &str = "coracle.dev/key-value-server";
 
 /// Adds `tests/guests/programs/keys.rs` as the image `keys`.
 fn with_keys(builder: coracle::ClusterBuilder) -> coracle::ClusterBuilder {
-    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--locked", "--release", "--bin", "keys", "--target", "wasm32-wasip2"]);
-    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/guests")).env("CARGO_TARGET_DIR", target);
-    let built = cargo.env_remove("CARGO_ENCODED_RUSTFLAGS").output().expect("cargo runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    builder.image("keys", std::fs::read(format!("{target}/wasm32-wasip2/release/keys.wasm")).expect("it is built"))
+    builder.image("keys", test_guest("keys"))
 }
 
 fn containers(words: &str) -> Value {

@@ -21,8 +21,10 @@ mod dashboard;
 mod disk;
 mod endurance;
 mod engines;
+mod envtest;
 mod everyday;
 mod extensions;
+mod faults;
 mod functions;
 mod graceful;
 mod grpc;
@@ -78,8 +80,10 @@ fn main() -> ExitCode {
         dashboard::TESTS,
         disk::TESTS,
         engines::TESTS,
+        envtest::TESTS,
         everyday::TESTS,
         extensions::TESTS,
+        faults::TESTS,
         functions::TESTS,
         graceful::TESTS,
         grpc::TESTS,

@@ -16,7 +16,7 @@ tests! {
 /// An image with a program that talks in datagrams.
 const IMAGE: &str = "coracle.test/datagrams:1";
 /// The Docker container's script. It reads a guest's file, calls two guests, and answers two others on the pod's loopback.
-const SIDE: &str = "until test -f /shared/note; do sleep 0.1; done; cat /shared/note
+const SIDE: &str = "until test -s /shared/note; do sleep 0.1; done; cat /shared/note
     until echo tcp | busybox nc 127.0.0.1 7000; do sleep 0.1; done
     until datagrams ask 127.0.0.1:7001 udp; do sleep 0.1; done
     datagrams serve 7002 &

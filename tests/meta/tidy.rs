@@ -122,6 +122,7 @@ const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/coracle/src/volumes.rs", "syncs new folders"),
     ("crates/images/src/registry/layer.rs", "learns of a full disk before it reads a download"),
     ("crates/runtime-docker/src/volume.rs", "switches projected files that the node writes again at its start"),
+    ("crates/runtime-wasm/src/compiler/cache.rs", "writes through a checked handle, beside other processes"),
 ];
 
 #[test]
@@ -190,6 +191,7 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "crates/runtime-function/clippy.toml",
         "crates/runtime-wasm/clippy.toml",
         "crates/sandbox/clippy.toml",
+        "crates/spin/clippy.toml",
         "examples/clippy.toml",
         "tests/clippy.toml",
     ];

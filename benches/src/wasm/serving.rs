@@ -27,7 +27,7 @@ const REQUESTS: usize = 20_000;
 /// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 3;
 /// The node ports: one for each way that leads through one.
-pub(super) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
+pub(crate) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
 const PATIENCE: Duration = Duration::from_mins(1);
 
 /// The native server, written as a typical Rust service. It prints its address and serves until its parent is gone.
@@ -199,7 +199,7 @@ async fn costs(report: &mut Report, member: &Member, way: &Way) -> anyhow::Resul
 }
 
 /// Where a node port is reached.
-pub(super) fn at(port: u16) -> SocketAddr {
+pub(crate) fn at(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
@@ -223,7 +223,13 @@ pub(super) async fn serve(api: &Api, name: &str, image: &str, port: u16) -> anyh
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
         "spec": {"containers": [{"name": "main", "image": image, "ports": [{"containerPort": 8080}]}]},
     });
-    api.json("POST", "/api/v1/namespaces/default/pods", &pod).await?;
+    serve_pod(api, &pod, port).await
+}
+
+/// Creates a pod whose label `app` is its name, and its Service.
+pub(crate) async fn serve_pod(api: &Api, pod: &Value, port: u16) -> anyhow::Result<()> {
+    let name = &pod["metadata"]["name"];
+    api.json("POST", "/api/v1/namespaces/default/pods", pod).await?;
     let spec = node_port(port, 8080, &json!({"app": name}));
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
     api.json("POST", "/api/v1/namespaces/default/services", &service).await?;
@@ -231,7 +237,7 @@ pub(super) async fn serve(api: &Api, name: &str, image: &str, port: u16) -> anyh
 }
 
 /// Waits for a first answer. Earlier errors, such as those during compilation, count only if it never comes.
-pub(super) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
+pub(crate) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let asked = tokio::time::timeout(PATIENCE, requests_to(address, 1, 1, false)).await;

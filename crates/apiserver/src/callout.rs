@@ -11,7 +11,6 @@ use crate::answer::value_response;
 use crate::metrics::Question;
 use crate::request::negotiate::Encoding;
 use crate::service_account;
-use crate::service_account::ISSUER;
 
 /// A question to the driver, as plain data: signing and token reviews come here.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,8 +49,8 @@ pub(crate) struct Asked {
 pub(crate) enum Purpose {
     /// The token of a TokenRequest.
     Token,
-    /// The status of a TokenReview.
-    Review,
+    /// The status of a TokenReview, with the issuer of this cluster's tokens.
+    Review(String),
     /// Metrics of nodes or pods.
     Usage(Box<Question>),
 }
@@ -66,20 +65,22 @@ impl Asked {
         match self.purpose {
             Purpose::Token => self.object["status"]["token"] = answer,
             Purpose::Usage(question) => return question.answer(answer, view, now),
-            Purpose::Review => self.object["status"] = review(&self.object["spec"], &answer, view, now),
+            Purpose::Review(issuer) => {
+                self.object["status"] = review(&self.object["spec"], &answer, &issuer, view, now);
+            }
         }
         value_response(self.encoding, 201, &self.object)
     }
 }
 
 /// The status of a TokenReview.
-fn review(spec: &Value, answer: &Value, view: &View, now: Now) -> Value {
+fn review(spec: &Value, answer: &Value, issuer: &str, view: &View, now: Now) -> Value {
     let stated: Vec<&str> = spec["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    let audiences = if stated.is_empty() { vec![ISSUER] } else { stated };
+    let audiences = if stated.is_empty() { vec![issuer] } else { stated };
     if answer["user"].is_object() {
         // Other tokens are for the API server alone.
-        return if audiences.contains(&ISSUER) {
-            json!({ "authenticated": true, "user": answer["user"], "audiences": [ISSUER] })
+        return if audiences.contains(&issuer) {
+            json!({ "authenticated": true, "user": answer["user"], "audiences": [issuer] })
         } else {
             json!({ "user": {}, "error": "the token is not for these audiences" })
         };
@@ -87,7 +88,7 @@ fn review(spec: &Value, answer: &Value, view: &View, now: Now) -> Value {
     if answer["claims"].is_null() {
         return json!({ "user": {}, "error": "invalid bearer token" });
     }
-    match service_account::user_of(&answer["claims"], view, now.wall, &audiences) {
+    match service_account::user_of(&answer["claims"], view, now.wall, (issuer, &audiences)) {
         Ok((user, shared)) => json!({ "authenticated": true, "user": user.to_value(), "audiences": shared }),
         Err(why) => json!({ "user": {}, "error": format!("[invalid bearer token, {why}]") }),
     }

@@ -95,6 +95,7 @@ impl<'a> Context<'a> {
             now: self.now,
             rng: self.rng,
             ranges: &self.options.ranges,
+            components: self.options.components,
             x509: self.options.x509,
             access: self.options.access(self.view),
             request: self.request,

@@ -23,6 +23,13 @@ pub(crate) enum Change {
     Apply,
 }
 
+impl Change {
+    /// Fills in the defaults of an object that this change has made.
+    pub(crate) fn default(self, rules: &coracle_kinds::rules::Rules, object: &mut Value) {
+        if matches!(self, Self::Apply) { rules.default_applied(object) } else { rules.default(object) }
+    }
+}
+
 /// Records a write in the new object's `metadata.managedFields`.
 ///
 /// It runs after defaulting and before admission, so the fields that admission adds have no owner.

@@ -5,7 +5,6 @@ use coracle_api::{Method, Request, Response, Status};
 use serde_json::json;
 
 use crate::options::ServerOptions;
-use crate::service_account::ISSUER;
 
 const CONFIGURATION: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
@@ -13,7 +12,7 @@ const KEYS: &str = "/openid/v1/jwks";
 /// Answers one of the two paths; `None` for any other.
 pub(crate) fn answer(options: &ServerOptions, request: &Request) -> Option<Result<Response, Status>> {
     let (text, content_type) = match request.path.as_str() {
-        CONFIGURATION => (configuration(), "application/json"),
+        CONFIGURATION => (configuration(&options.issuer), "application/json"),
         KEYS => (options.token_keys.clone(), "application/jwk-set+json"),
         _ => return None,
     };
@@ -26,10 +25,10 @@ pub(crate) fn answer(options: &ServerOptions, request: &Request) -> Option<Resul
 }
 
 /// Clients find the keys where the issuer is: pods reach that name from every node, and the certificate of each member has it.
-fn configuration() -> String {
+fn configuration(issuer: &str) -> String {
     json!({
-        "issuer": ISSUER,
-        "jwks_uri": format!("{ISSUER}{KEYS}"),
+        "issuer": issuer,
+        "jwks_uri": format!("{}{KEYS}", issuer.trim_end_matches('/')),
         "response_types_supported": ["id_token"],
         "subject_types_supported": ["public"],
         "id_token_signing_alg_values_supported": ["ES256"],
@@ -43,7 +42,8 @@ mod tests {
 
     #[test]
     fn the_keys_are_where_the_issuer_is() {
-        let configuration: serde_json::Value = serde_json::from_str(&configuration()).unwrap();
+        let configuration: serde_json::Value =
+            serde_json::from_str(&configuration(crate::service_account::ISSUER)).unwrap();
         let (issuer, keys) = (configuration["issuer"].as_str().unwrap(), configuration["jwks_uri"].as_str().unwrap());
         assert_eq!(keys.strip_prefix(issuer), Some("/openid/v1/jwks"));
     }

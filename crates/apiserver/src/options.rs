@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_kinds::authorize::{Access, Authorizer};
-use coracle_kinds::strategy::{Ranges, X509Parser};
+use coracle_kinds::strategy::{Components, Ranges, X509Parser};
 use coracle_store::View;
 
 use crate::admission::index::AdmissionIndex;
@@ -16,6 +16,10 @@ pub struct ServerOptions {
     pub git_version: String,
     /// The ranges of addresses and ports.
     pub ranges: Ranges,
+    /// The parts that the cluster has.
+    pub components: Components,
+    /// The issuer of ServiceAccount tokens, and the audience of those that are for the API server.
+    pub issuer: String,
     /// The largest request body in bytes.
     pub max_body: usize,
     /// The size of all objects of a namespace from which the server refuses new ones. A small store lowers it ([`crate::store_quota`]).
@@ -47,6 +51,8 @@ impl Default for ServerOptions {
         Self {
             git_version: concat!("v1.36.0+coracle.", env!("CARGO_PKG_VERSION")).into(),
             ranges: Ranges::default(),
+            components: Components::default(),
+            issuer: crate::service_account::ISSUER.into(),
             max_body: 3 << 20,
             max_namespace_bytes: 256 << 20,
             memory: None,

@@ -51,7 +51,7 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
         if token.is_empty() {
             return Err(Status::bad_request("token is required for TokenReview in authentication"));
         }
-        let asked = Asked { object: value, encoding, purpose: Purpose::Review };
+        let asked = Asked { object: value, encoding, purpose: Purpose::Review(run.options.issuer.clone()) };
         return Ok(Step::Call(Callout::CheckToken { token }, Box::new(asked)));
     }
     let user = &run.request.user;

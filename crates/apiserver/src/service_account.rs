@@ -11,10 +11,11 @@ use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-/// The issuer of tokens, and the audience of those that are for the API server.
+/// The default of [`crate::ServerOptions::issuer`].
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// How long tokens stay valid after their bound object begins to terminate: it may still have work to finish.
+/// A token is also valid this long before its beginning.
 const LEEWAY: Duration = Duration::from_mins(1);
 
 /// The prefix of the names of ServiceAccounts as users.
@@ -28,7 +29,7 @@ pub(crate) type Bound<'a> = (&'static str, &'a Object);
 pub(crate) fn claims(
     account: &Object,
     bound: &[Bound<'_>],
-    audiences: &[String],
+    (issuer, audiences): (&str, &[String]),
     (now, seconds, warn_after): (Timestamp, i64, Option<i64>),
     id: &str,
 ) -> Value {
@@ -45,7 +46,7 @@ pub(crate) fn claims(
         "aud": audiences,
         "exp": issued + seconds,
         "iat": issued,
-        "iss": ISSUER,
+        "iss": issuer,
         "jti": id,
         "kubernetes.io": private,
         "nbf": issued,
@@ -68,16 +69,17 @@ pub fn user_of(
     claims: &Value,
     view: &View,
     now: Timestamp,
-    audiences: &[&str],
+    (issuer, audiences): (&str, &[&str]),
 ) -> Result<(UserInfo, Vec<String>), String> {
-    if claims["iss"] != ISSUER {
+    if claims["iss"] != issuer {
         return Err("the token is of another issuer".into());
     }
     let seconds = |claim: &str| claims[claim].as_i64().ok_or_else(|| format!("the token has no {claim}"));
     if seconds("exp")? < now.as_secs() {
         return Err("service account token has expired".into());
     }
-    if seconds("nbf")? > now.as_secs() {
+    // Another member may have issued the token, and its clock may be a little ahead.
+    if seconds("nbf")? > (now + LEEWAY).as_secs() {
         return Err("service account token is not valid yet".into());
     }
     let stated = claims["aud"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -145,4 +147,22 @@ fn alive<'a>(
         return Err(format!("{key} of the token has been deleted"));
     }
     Ok(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_store::{Store, StoreOptions};
+
+    use super::*;
+
+    #[test]
+    fn a_token_of_a_clock_that_is_up_to_a_minute_ahead_has_begun() {
+        let has_begun = |seconds: i64| {
+            let claims = json!({"iss": ISSUER, "aud": [ISSUER], "nbf": seconds, "exp": 3600});
+            let user =
+                user_of(&claims, &Store::new(StoreOptions::default()).view(), Timestamp::EPOCH, (ISSUER, &[ISSUER]));
+            !user.unwrap_err().contains("not valid yet")
+        };
+        assert_eq!([60, 61].map(has_begun), [true, false]);
+    }
 }

@@ -64,7 +64,7 @@ fn equal_at<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>, depth: usize) -> Outcome<
             }
             true
         }
-        (Val::Quantity(a), Val::Quantity(b)) => a == b,
+        (Val::Quantity(a), Val::Quantity(b)) => a.value == b.value,
         (Val::Semver(a), Val::Semver(b)) => order_of_versions(m, a, b)?.is_eq(),
         (Val::Url(a), Val::Url(b)) => a == b,
         (Val::Ip(a), Val::Ip(b)) => a == b,

@@ -29,6 +29,7 @@ mod value;
 pub use admission::{Admission, Authorizer, Check, Decision};
 pub use error::{CompileError, Error};
 pub use eval::{Activation, Arena};
+pub use library::formats::{is_base64, is_duration, is_uri};
 pub use parse::is_identifier;
 pub use pattern::Pattern;
 pub use types::Type;

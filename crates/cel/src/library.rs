@@ -35,6 +35,7 @@ pub(crate) mod lists;
 mod network;
 mod operators;
 pub(crate) mod printf;
+pub(crate) mod quantity;
 mod strings;
 pub(crate) mod time;
 pub(crate) mod url;

@@ -231,3 +231,22 @@ fn only_a_costly_pattern_is_left_to_the_evaluation() {
     let program = env.compile(r"'a'.matches(r'(\pL')").unwrap();
     assert!(program.eval(&[], &mut { BUDGET }).is_err());
 }
+
+#[test]
+fn corner_cases_of_quantities_urls_and_formats_give_what_kubernetes_gives() {
+    check(
+        r"
+        ['1.5Gi', '100Ti', '1.0', '1000m', '1234567890123456789'].all(text, !quantity(text).isInteger())
+        ['1.5k', '1536Mi', '99Ti', '1e3', '007', '0'].all(text, quantity(text).isInteger())
+        quantity('1.5Gi').asInteger() > 0 ~> cannot convert value to integer
+        !quantity('500m').add(quantity('500m')).isInteger() && quantity('0m').add(1).isInteger() && !quantity('1.5Gi').sub(1).isInteger()
+        quantity('700m').asApproximateFloat() != 0.7 && quantity('1.5k').asApproximateFloat() == 1500.0
+        quantity('1.5Gi') == quantity('1536Mi')
+        !isURL('https://a.b#z') && isURL('https://a.b/#z') && isURL('https://a.b?y#z') && isURL('//a b')
+        url('https://a.b/c#z').getEscapedPath() == '/c'
+        url('https://a.b#z').getHost() == '' ~> in host name
+        format.uri().validate('https://a.b#z').hasValue()
+        format.byte().validate('').hasValue() && !format.byte().validate('YR==').hasValue()
+        ",
+    );
+}

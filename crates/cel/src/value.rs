@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
-use coracle_api::Quantity;
 use jiff::civil::DateTime;
 use serde_json::Value;
 
@@ -38,7 +37,7 @@ pub(crate) enum Val<'a> {
     Map(Map<'a>),
     Optional(Option<&'a Val<'a>>),
     Pattern(&'a Pattern),
-    Quantity(&'a Quantity),
+    Quantity(&'a crate::library::quantity::Amount),
     /// The text of a valid version.
     Semver(&'a str),
     Url(&'a Url<'a>),

@@ -1,5 +1,6 @@
 //! The arguments.
 
+pub(crate) mod envtest;
 mod everyday;
 mod manifests;
 
@@ -97,6 +98,13 @@ pub(crate) enum Command {
     Logs(Logs),
     /// Open the dashboard in the browser
     Dashboard(crate::command::dashboard::Dashboard),
+    /// Make a KUBEBUILDER_ASSETS folder in which Coracle stands in for etcd and kube-apiserver
+    ///
+    /// The command prints the folder: `KUBEBUILDER_ASSETS=$(coracle envtest bin/coracle) go test ./...`
+    Envtest(envtest::Envtest),
+    /// The programs of such a folder
+    #[command(hide = true)]
+    StandIn(envtest::StandIn),
     /// The privileged helper that changes the host's network when `up` may not
     #[command(hide = true)]
     HostNetworkHelper,
@@ -165,6 +173,9 @@ pub(crate) struct Up {
     /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
     #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
     pub(crate) store_quota: Option<u64>,
+    /// Let administrators inject faults into the requests and watches of clients, at /coracle/v1/faults; for tests only
+    #[arg(long)]
+    pub(crate) allow_faults: bool,
     /// Add fake nodes, which report their pods as running but run nothing
     #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Node")]
     pub(crate) fake_nodes: usize,
@@ -460,11 +471,11 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Import an image into the node: a WebAssembly module or component, or an archive of `docker save`
+    /// Import an image into the node: a WebAssembly module or component, a Spin application, or an archive of `docker save`
     Import {
         /// The name that pods use
         name: String,
-        /// The .wasm or .wat file, or the archive
+        /// The .wasm or .wat file, the spin.toml, or the archive
         file: PathBuf,
         #[command(flatten)]
         which: Which,

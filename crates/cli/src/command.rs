@@ -15,6 +15,7 @@ mod completion;
 mod credentials;
 pub(crate) mod dashboard;
 mod down;
+pub(crate) mod envtest;
 mod image;
 mod join;
 mod keys;
@@ -48,6 +49,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Credentials(asked) => credentials::run(asked).await,
         Command::Down(down) => down::run(down).await,
         Command::Dashboard(dashboard) => dashboard::run(dashboard).await,
+        Command::Envtest(asked) => envtest::make_folder(&asked),
+        Command::StandIn(asked) => envtest::stand_in(asked).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
             let input =

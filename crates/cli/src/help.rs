@@ -47,6 +47,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("kubeconfig --server laptop", "Point kubectl at another member"),
     ("user add jane --group developers", "Write jane.kubeconfig"),
     ("user add joe --namespace shop", "Give joe a namespace"),
+    ("envtest bin/coracle", "Make the folder for an operator's Go tests"),
+    ("envtest bin/coracle --controllers --fake-nodes 2", "Let Deployments become ready in those tests"),
     ("snapshot save monday.backup", "Back up the running cluster"),
 ];
 

@@ -5,7 +5,7 @@
 mod behavior;
 mod metric;
 mod replicas;
-mod targets;
+mod selectors;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use self::behavior::History;
 use self::metric::Metric;
 use self::replicas::Target;
-use self::targets::Targets;
+use self::selectors::Selectors;
 use crate::object::{conditions_of, count, notice, patch_status, read, set_condition, warning};
 use crate::scale::Scale;
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Verb, Watch};
@@ -33,7 +33,7 @@ const ACTIVE: &str = "ScalingActive";
 #[derive(Debug, Default)]
 pub(crate) struct AutoscalerController {
     states: BTreeMap<ObjectKey, State>,
-    targets: Targets,
+    selectors: Selectors,
 }
 
 /// The memory of one autoscaler. A new leader starts without it, and so waits a whole window before it scales down.
@@ -83,7 +83,7 @@ impl Controller for AutoscalerController {
                 format!("the HPA controller was unable to update the target scale: {}", failure.status.message);
             round.set(ABLE, false, "FailedUpdateScale", &message);
         } else if now >= state.next_round {
-            if let Some(questions) = round.run(state, &mut self.targets) {
+            if let Some(questions) = round.run(state, &mut self.selectors) {
                 return questions.into();
             }
             state.next_round = now + PERIOD;
@@ -116,6 +116,7 @@ impl Controller for AutoscalerController {
 
     fn forget(&mut self, key: &ObjectKey) {
         self.states.remove(key);
+        self.selectors.set(key, None);
     }
 }
 
@@ -131,10 +132,12 @@ struct Round<'a> {
 
 impl Round<'_> {
     /// Decides, or returns the requests for the metrics that the decision needs.
-    fn run(&mut self, state: &mut State, targets: &mut Targets) -> Option<Vec<Action>> {
+    fn run(&mut self, state: &mut State, selectors: &mut Selectors) -> Option<Vec<Action>> {
         let (view, key, spec) = (self.context.view, self.object.key(), self.spec);
         let target = spec.scale_target_ref();
-        let scale = match Scale::of(view, &key.namespace, target.api_version(), target.kind(), target.name()) {
+        let scale = Scale::of(view, &key.namespace, target.api_version(), target.kind(), target.name());
+        selectors.set(key, scale.as_ref().ok().and_then(|scale| scale.selector.as_ref()));
+        let scale = match scale {
             Ok(scale) => scale,
             Err(why) => {
                 self.fail(
@@ -156,8 +159,15 @@ impl Round<'_> {
                 "ScalingDisabled",
                 "scaling is disabled since the replica count of the target is zero",
             );
-        } else if let Some(rival) = targets.rival(view, self.object) {
-            self.fail(ACTIVE, "AmbiguousSelector", &format!("the HPA {rival:?} controls the same target"));
+        } else if let Some(rival) = selectors.rival(self.context.pods, key) {
+            self.fail(
+                ACTIVE,
+                "AmbiguousSelector",
+                &format!(
+                    "the target's pods are controlled by multiple HPAs: {:?} selects some of them, too",
+                    rival.name
+                ),
+            );
         } else if scale.desired > most {
             self.rescale(state, &scale, most, "Current number of replicas above Spec.MaxReplicas");
         } else if scale.desired < least {

@@ -2,6 +2,8 @@
 //!
 //! Source: Kubernetes' clusterrole-aggregation controller.
 
+use std::sync::Arc;
+
 use coracle_api::resources::CLUSTER_ROLES;
 use coracle_api::{LabelSelector, Object, ObjectKey};
 use coracle_store::View;
@@ -38,7 +40,9 @@ impl Controller for ClusterRoleAggregationController {
 
 /// Any role may be part of any that is put together, so that a change of one wakes all of these: there are few.
 fn aggregating(view: &View, _: &Object) -> Vec<ObjectKey> {
-    let roles = view.list(&CLUSTER_ROLES, None).filter(|role| !role.value(None)["aggregationRule"].is_null());
+    // The view keeps decoded objects, so a change does not parse all roles again.
+    let aggregates = |role: Arc<Value>| !role["aggregationRule"].is_null();
+    let roles = view.list(&CLUSTER_ROLES, None).filter(|role| view.decode(role).is_some_and(aggregates));
     roles.map(|role| role.key().clone()).collect()
 }
 
@@ -49,8 +53,9 @@ fn sum(view: &View, role: &Value, key: &ObjectKey) -> Vec<Value> {
         // Validation has refused invalid selectors.
         let Ok(selector) = LabelSelector::from_value(selector) else { continue };
         let selected = view.list(&CLUSTER_ROLES, None).filter(|other| other.key() != key);
-        for other in selected.filter(|other| selector.matches(&other.metadata().labels)) {
-            for rule in other.value(None)["rules"].as_array().into_iter().flatten() {
+        let selected = selected.filter(|other| selector.matches(&other.metadata().labels));
+        for other in selected.filter_map(|other| view.decode::<Value>(other)) {
+            for rule in other["rules"].as_array().into_iter().flatten() {
                 if !rules.contains(rule) {
                     rules.push(rule.clone());
                 }

@@ -31,6 +31,8 @@ use crate::{Action, Context, Controller, Failure, Outcome, Patch, Refusals, Verb
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed runs than this get a warning, as in Kubernetes.
 const MISSED_MAX: usize = 100;
+/// How far the clocks of two leaders may differ before the controller drops a recorded run as a clock's mistake.
+const CLOCK_SKEW_MAX: Duration = Duration::from_mins(10);
 /// The most entries of `status.active`: the status must fit into the object, also when no Job ever ends.
 const ACTIVE_MAX: usize = 1000;
 /// How many finished Jobs one reconcile deletes. With their Events they leave room for the next run.
@@ -132,10 +134,17 @@ impl<'a> Round<'a> {
         let status = json!({"active": (!active.is_empty()).then_some(active), "lastSuccessfulTime": success});
         actions.extend(patch_status(self.owner.object, self.owner.value, status));
         let names: BTreeSet<&str> = old.active().take(ACTIVE_MAX).map(ObjectReference::name).collect();
+        // A Job that this controller has replaced is older than the last run.
+        let last_run = old.last_schedule_time().map(|run| self.job_name(run));
+        let may_be_replaced =
+            |name: &str| self.spec.concurrency_policy() == "Replace" && last_run.as_deref() != Some(name);
         actions.extend(names.into_iter().filter_map(|name| {
-            let end = self.jobs.get(name)?.end()?;
-            let event =
-                notice(self.owner.object, "SawCompletedJob", format!("Saw completed job: {name}, condition: {end}"));
+            let (reason, message) = match self.jobs.get(name) {
+                Some(job) => ("SawCompletedJob", format!("Saw completed job: {name}, condition: {}", job.end()?)),
+                None if may_be_replaced(name) => return None,
+                None => ("MissingJob", format!("Active job went missing: {name}")),
+            };
+            let event = notice(self.owner.object, reason, message);
             Some(event.after([self.owner.object.key().clone()]))
         }));
     }
@@ -185,6 +194,12 @@ impl<'a> Round<'a> {
         let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
         let cron_job = CronJob(self.owner.value);
         let last = cron_job.status().last_schedule_time().or(cron_job.metadata().creation_timestamp())?;
+        if last > now + CLOCK_SKEW_MAX {
+            let message =
+                format!("The schedule stands at {last}, in the future: a clock is or was wrong. It goes on from now");
+            actions.extend(self.record(now).then(warning(self.owner.object, "ClockSkew", message)));
+            return None;
+        }
         let deadline = self.spec.starting_deadline_seconds().map_or(Duration::MAX, seconds);
         let is_in_time = |run: &Timestamp| now.truncate_to_secs().saturating_since(*run) <= deadline;
         let mut due = schedule.due(&zone, last, now);
@@ -216,9 +231,13 @@ impl<'a> Round<'a> {
         next
     }
 
+    fn job_name(&self, run: Timestamp) -> String {
+        format!("{}-{}", self.owner.object.key().name, run.as_secs() / 60)
+    }
+
     fn start(&self, run: Timestamp, zone: &Zone, actions: &mut Vec<Action>) {
         let own = self.owner.object.key();
-        let name = format!("{}-{}", own.name, run.as_secs() / 60);
+        let name = self.job_name(run);
         let key = ObjectKey::new(JOBS, &own.namespace, &name);
         if !self.jobs.contains_key(name.as_str()) {
             let mut replaced = Vec::new();
@@ -240,9 +259,14 @@ impl<'a> Round<'a> {
                 Action::Create { key: key.clone(), object }.after(replaced.iter().map(|job| job.object.key().clone()));
             actions.extend(create.then(notice(self.owner.object, "SuccessfulCreate", format!("Created job {name}"))));
         }
+        actions.push(self.record(run).after([key]));
+    }
+
+    /// Sets the time after which the next run is due.
+    fn record(&self, run: Timestamp) -> Action {
         // The patch names no resourceVersion. After a conflict a short Job could be gone already, and would run again.
         let metadata = json!({"uid": CronJob(self.owner.value).metadata().uid()});
         let patch = Patch::Merge(json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}));
-        actions.push(Action::Patch { key: own.clone(), subresource: Some("status"), patch }.after([key]));
+        Action::Patch { key: self.owner.object.key().clone(), subresource: Some("status"), patch }
     }
 }

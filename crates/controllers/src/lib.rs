@@ -61,6 +61,15 @@ pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
 
+/// The controllers whose work kube-apiserver and etcd do in Kubernetes.
+pub fn of_api_server() -> Vec<Box<dyn Controller>> {
+    vec![
+        Box::new(custom_resource_definition::CrdNamingController),
+        Box::new(custom_resource_definition::CrdFinalizer),
+        Box::new(expiry::ExpiryController::of_events()),
+    ]
+}
+
 /// Every controller; `root_ca` is the certificate (PEM) that `kube-root-ca.crt` publishes.
 pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
     // Each further fork of `rng` itself would move the recorded seeds of the simulation.

@@ -100,6 +100,12 @@ impl PodIndex {
         members(namespace.cohorts.values().flatten().filter(|(labels, _)| selector.matches(labels)))
     }
 
+    /// The label sets of the pods that a selector matches.
+    pub(crate) fn label_sets(&self, namespace: &str, selector: &LabelSelector) -> impl Iterator<Item = &Labels> {
+        let cohorts = self.namespaces.get(namespace).into_iter().flat_map(|one| one.cohorts.values());
+        cohorts.flat_map(BTreeMap::keys).filter(|labels| selector.matches(labels))
+    }
+
     fn put(&mut self, object: &Arc<Object>) {
         let key = object.key();
         let entry = match Pod::of(object) {

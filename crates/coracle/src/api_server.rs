@@ -6,7 +6,7 @@ use coracle_api::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
 use coracle_api::{Request, Response, Status};
 use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
 use coracle_base::Rng;
-use coracle_engine::{Answer, RequestHandler, Step, Waited};
+use coracle_engine::{Answer, Published, RequestHandler, Step, Waited};
 use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
 use futures_util::future::BoxFuture;
@@ -44,13 +44,20 @@ impl ApiServer {
 
     /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a client over a socket holds.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
-        self.answer_in_term(request, None, turn).await
+        self.answer_from(&*self.replica, request, None, turn).await
     }
 
-    async fn answer_in_term(&self, request: Request, term: Option<u64>, mut turn: Option<&mut Turn>) -> Answer {
+    /// The same over the views of `member`. A request with a `term` is one of the control plane.
+    pub(crate) async fn answer_from(
+        &self,
+        member: &(impl Published + Sync),
+        request: Request,
+        term: Option<u64>,
+        mut turn: Option<&mut Turn>,
+    ) -> Answer {
         let (replica, server) = (&*self.replica, (&self.options, &self.heartbeats));
         let (mut handler, mut step) =
-            RequestHandler::start(replica, server, replica.now(), request, term, self.fork_rng());
+            RequestHandler::start(member, server, replica.now(), request, term, self.fork_rng());
         loop {
             let waited = match step {
                 Step::Done(answer) => return answer,
@@ -62,7 +69,7 @@ impl ApiServer {
                 },
                 Step::Call(callout) => Waited::Called(self.authenticator.answer(callout)),
             };
-            step = handler.resume(replica, replica.now(), waited);
+            step = handler.resume(member, replica.now(), waited);
         }
     }
 
@@ -86,7 +93,7 @@ impl ApiServer {
             return self.idle_times().await;
         }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
-        match (self.answer_in_term(request, Some(term), None).await, read) {
+        match (self.answer_from(&*self.replica, request, Some(term), None).await, read) {
             (Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {
                 self.read_aggregated(backend, &read).await
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_apiserver::Callout;
-use coracle_apiserver::service_account::{self, ISSUER};
+use coracle_apiserver::service_account;
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -17,12 +17,13 @@ use crate::tokens::TokenKey;
 pub(crate) struct Authenticator {
     tokens: Vec<([u8; 32], UserInfo)>,
     key: Arc<TokenKey>,
+    issuer: String,
 }
 
 impl Authenticator {
-    /// An authenticator that knows the tokens of this key, and no other yet.
-    pub(crate) fn new(key: Arc<TokenKey>) -> Self {
-        Self { tokens: Vec::new(), key }
+    /// An authenticator that knows the tokens of this key and issuer, and no other yet.
+    pub(crate) fn new(key: Arc<TokenKey>, issuer: String) -> Self {
+        Self { tokens: Vec::new(), key, issuer }
     }
 
     /// One more token.
@@ -39,7 +40,7 @@ impl Authenticator {
             return Ok(user.clone());
         }
         let why = match self.key.verify(token) {
-            Some(claims) => match service_account::user_of(&claims, view, now, &[ISSUER]) {
+            Some(claims) => match service_account::user_of(&claims, view, now, (&self.issuer, &[&self.issuer])) {
                 Ok((user, _)) => return Ok(user),
                 Err(why) => why,
             },
@@ -71,6 +72,7 @@ impl Authenticator {
 
 #[cfg(test)]
 mod tests {
+    use coracle_apiserver::service_account::ISSUER;
     use coracle_store::{Store, StoreOptions};
 
     use super::*;
@@ -78,7 +80,7 @@ mod tests {
     #[test]
     fn a_wrong_token_is_refused_and_none_is_anonymous() {
         let key = || TokenKey::read(&TokenKey::generate().unwrap()).unwrap();
-        let mut authenticator = Authenticator::new(Arc::new(key()));
+        let mut authenticator = Authenticator::new(Arc::new(key()), ISSUER.into());
         authenticator.allow("secret", UserInfo::admin("admin"));
         let view = Store::new(StoreOptions::default()).view();
         let user = |header: Option<&str>| authenticator.user(header, &view, Timestamp::EPOCH);

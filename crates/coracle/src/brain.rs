@@ -80,6 +80,8 @@ pub(crate) struct Waits {
     next: Vec<Input>,
     /// The revision and Raft group at the last check of the member list.
     listed: Option<(Revision, Membership)>,
+    /// [`Peers::link_changes`] at the last step.
+    link_changes: u64,
     slow_log: slow_log::SlowLog,
 }
 
@@ -186,6 +188,10 @@ impl Brain {
         if clock_jumped(self.last_step, now) {
             tracing::info!("the machine slept, or its clock was set");
             inputs.push(Input::ClockJumped);
+        }
+        let link_changes = self.peers.link_changes();
+        if std::mem::replace(&mut self.waits.link_changes, link_changes) != link_changes {
+            inputs.push(Input::LinksChanged);
         }
         self.last_step = now;
         while let Some(input) = inputs.pop() {

@@ -17,6 +17,8 @@ use crate::limits::Limits;
 use crate::{Cluster, Error, start};
 
 mod capacity;
+#[cfg(feature = "wasm")]
+mod code_cache;
 mod functions;
 
 /// The clock of a cluster.
@@ -45,7 +47,7 @@ pub enum ClusterClock {
     ///
     /// With an [image](ClusterBuilder::image) or `nodes(1)` it runs WebAssembly pods, too: guests share the caller's runtime, sleep on its clock, and get random numbers from the seed.
     /// They run ten million instructions a second, so the node can probe, limit and stop a spinning guest. An hour of spinning takes
-    /// minutes, and an idle hour takes milliseconds.
+    /// minutes, and an idle hour takes a fraction of a second.
     Virtual,
 }
 
@@ -85,6 +87,8 @@ pub struct ClusterBuilder {
     pub(crate) max_pods: Option<u32>,
     #[cfg(feature = "wasm")]
     pub(crate) guest_stack: Option<u64>,
+    #[cfg(feature = "wasm")]
+    pub(crate) code_cache: code_cache::CodeCache,
     pub(crate) reserved_memory: Option<u64>,
     pub(crate) eviction: coracle_node::EvictionThresholds,
     pub(crate) node_port_address: Option<IpAddr>,
@@ -103,6 +107,8 @@ pub struct ClusterBuilder {
     pub(crate) cluster_settings: serde_json::Map<String, serde_json::Value>,
     pub(crate) start_timeout: Option<Duration>,
     pub(crate) audit: Option<AuditOptions>,
+    pub(crate) stand_in: Option<crate::stand_in::StandIn>,
+    pub(crate) allows_faults: bool,
     #[cfg(feature = "docker")]
     pub(crate) docker: Option<PathBuf>,
     #[cfg(feature = "docker")]
@@ -111,6 +117,8 @@ pub struct ClusterBuilder {
     pub(crate) registries: crate::Registries,
     #[cfg(feature = "wasm")]
     pub(crate) interfaces: Vec<crate::component::Interface>,
+    #[cfg(feature = "wasm")]
+    pub(crate) formats: Vec<std::sync::Arc<dyn crate::component::ApplicationFormat>>,
     #[cfg(feature = "wasm")]
     pub(crate) are_interfaces_unrestricted: bool,
 }
@@ -501,6 +509,14 @@ impl ClusterBuilder {
         self
     }
 
+    /// Lets users of the group `system:masters` inject [faults](crate::Fault) into any client's requests to this process, at
+    /// `/coracle/v1/faults`. This is for tests. The clients of `Cluster::test_client` do not need it.
+    #[must_use]
+    pub fn allow_faults(mut self) -> Self {
+        self.allows_faults = true;
+        self
+    }
+
     /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket (usually `/var/run/docker.sock`). The Engine may
     /// start later: the node keeps trying, and reports the problem in a condition. The node removes its containers when the cluster
     /// stops. They survive a kill of the process, and the next start adopts them.
@@ -531,6 +547,16 @@ impl ClusterBuilder {
     #[must_use]
     pub fn interface(mut self, interface: crate::component::Interface) -> Self {
         self.interfaces.push(interface);
+        self
+    }
+
+    /// Lets this process's nodes run images with several components in this format, such as that of the crate `coracle-spin`.
+    ///
+    /// The nodes also take the pods of RuntimeClasses with the format's handler. Every member of a cluster needs the same formats.
+    #[cfg(feature = "wasm")]
+    #[must_use]
+    pub fn application_format(mut self, format: impl crate::component::ApplicationFormat + 'static) -> Self {
+        self.formats.push(std::sync::Arc::new(format));
         self
     }
 
@@ -589,6 +615,11 @@ impl ClusterBuilder {
 
     /// The address that ports of Services are opened at; `None`: they stay closed.
     pub(crate) fn node_ports(&self) -> Option<IpAddr> {
-        self.node_port_address.or_else(|| self.listen.map(|address| address.ip()))
+        self.node_port_address.or_else(|| self.listen.filter(|_| self.stand_in.is_none()).map(|address| address.ip()))
+    }
+
+    /// Whether the cluster does more than kube-apiserver.
+    pub(crate) fn has_controllers(&self) -> bool {
+        self.stand_in.as_ref().is_none_or(|stand_in| stand_in.components.controllers)
     }
 }

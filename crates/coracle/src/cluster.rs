@@ -1,8 +1,9 @@
 //! A running cluster, as an embedding program sees it.
 
 #[cfg(feature = "client")]
-mod client;
+pub(crate) mod client;
 mod diagnosis;
+mod faults;
 mod manifests;
 mod network;
 mod servers;
@@ -86,7 +87,7 @@ impl Cluster {
             servers.set(*id, &member.server);
         }
         let (stop, failure) = (process.shutdown.clone(), Arc::clone(&process.failure));
-        let spin = Arc::new(SpinDetector::new(process.clock, process.settings.spin_timeout, stop, failure));
+        let spin = Arc::new(SpinDetector::new(process.clock.clone(), process.settings.spin_timeout, stop, failure));
         Self {
             process,
             members: RwLock::new(members),
@@ -160,10 +161,12 @@ impl Cluster {
         if let Some((listener, address)) = listener {
             member.serve(&self.process, listener, address)?;
         }
-        member.spawn(
-            "the sweeps of aggregated servers",
-            crate::extensions::sweep(Arc::clone(&member.api), member.reconciler()),
-        );
+        if self.process.settings.has_controllers() {
+            member.spawn(
+                "the sweeps of aggregated servers",
+                crate::extensions::sweep(Arc::clone(&member.api), member.reconciler()),
+            );
+        }
         member
             .spawn("the checks of APIServices", crate::extensions::check(Arc::clone(&member.api), member.reconciler()));
         if let Some(own) = data_plane::start(&self.process, member).await? {
@@ -227,7 +230,8 @@ impl Cluster {
     pub(crate) async fn until_bootstrapped(&self, timeout: Duration) -> ClusterResult<()> {
         let mut views = self.server().replica.views.clone();
         let late = |_| format!("the API server did not start within {} s", timeout.as_secs_f32());
-        let started = tokio::time::timeout(timeout, views.wait_for(start::is_bootstrapped)).await.map_err(late);
+        let is_ready = if self.process.settings.has_controllers() { start::is_bootstrapped } else { start::has_roles };
+        let started = tokio::time::timeout(timeout, views.wait_for(is_ready)).await.map_err(late);
         started.map_err(|late| Error::new(ErrorKind::Timeout, late))?.map(drop).map_err(|_| self.why_stopped())
     }
 

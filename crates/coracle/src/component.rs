@@ -59,5 +59,6 @@ pub use client::ComponentClient;
 pub(crate) use client::Reach;
 pub use coracle_runtime::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
 pub use coracle_runtime_wasm::{
-    CallError, CallErrorKind, CallStore, Caller, ContainerHandle, Getter, Guest, HasCaller, Interface,
+    Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore, Caller, Component,
+    ContainerHandle, Getter, Guest, HasCaller, Interface, Route, Router, SocketUse,
 };

@@ -15,9 +15,9 @@ use futures_util::stream;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
-use tokio::time::Instant;
 
 use crate::api_server::ApiServer;
+use crate::clock::Clock;
 use crate::http::fair::{PriorityLevels, Turn};
 use crate::limits::Limits;
 use crate::reconciler::Reconciler;
@@ -26,8 +26,6 @@ use crate::tls::{self, Authority};
 
 /// How many times as many requests may wait for webhooks as may run.
 const WAITING_FACTOR: usize = 4;
-/// When the front proxy's certificate is signed anew, long before it ends.
-const RENEW_AFTER: Duration = Duration::from_hours(24);
 
 /// A member's client and credentials for calls to other servers.
 #[derive(Debug)]
@@ -39,7 +37,7 @@ pub(crate) struct Extensions {
     scripts: BTreeMap<String, WebhookScript>,
     /// The members' authority. It signs for no user, so no user can pose as the front proxy.
     authority: Authority,
-    front_proxy: Mutex<Option<(Instant, Arc<CertifiedKey>)>>,
+    front_proxy: Mutex<Option<Arc<CertifiedKey>>>,
 }
 
 impl Extensions {
@@ -61,15 +59,14 @@ impl Extensions {
     /// An aggregated API server, with the certificate that the front proxy shows to it.
     pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
         let mut kept = self.front_proxy.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.as_ref().is_none_or(|(signed, _)| signed.elapsed() >= RENEW_AFTER) {
+        if kept.as_ref().is_none_or(|signed| tls::is_due(signed, Clock::system().now().wall)) {
             let mut params = CertificateParams::default();
             params.distinguished_name = tls::name(FRONT_PROXY, None);
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             let signed = tls::new_key().and_then(|key| self.authority.sign_own(&key, params, tls::CERTIFICATE_DAYS));
-            *kept = Some((Instant::now(), Arc::new(signed.map_err(Status::internal)?)));
+            *kept = Some(Arc::new(signed.map_err(Status::internal)?));
         }
-        let identity = kept.as_ref().map(|(_, identity)| Arc::clone(identity));
-        Ok(Server { endpoint: backend.endpoint, ca_bundle: backend.ca_bundle, identity })
+        Ok(Server { endpoint: backend.endpoint, ca_bundle: backend.ca_bundle, identity: kept.clone() })
     }
 }
 

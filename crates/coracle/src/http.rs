@@ -24,6 +24,7 @@ use crate::{key_values, tunnel};
 use audited::Audited;
 use connections::Reserved;
 use fair::{Flow, Turn};
+use faults::Interception;
 use request_body::RequestBody;
 use stall::{Movement, Moving};
 
@@ -34,6 +35,7 @@ mod connections;
 pub(crate) mod dashboard;
 mod explain;
 pub(crate) mod fair;
+pub(crate) mod faults;
 #[cfg(test)]
 mod isolation;
 pub(crate) mod listen;
@@ -293,11 +295,17 @@ async fn answer(
         }
     }
     audited.arrived(&request);
+    let faults = Interception::begin(server, &parts.extensions, &request).await;
     let mut turn = wait_for_turn(flow).await?;
     let head = request.method == Method::Head;
-    let answer = match server.api.answer(request, turn.as_mut()).await {
-        Answer::List(listing) if audited.keeps_answers() => Answer::Response(listing.into_response()),
-        answer => answer,
+    let answer = match &faults {
+        Some(faults) => Box::pin(faults.answer(server, request, turn.as_mut())).await,
+        None => Some(server.api.answer(request, turn.as_mut()).await),
+    };
+    let answer = match answer {
+        Some(Answer::List(listing)) if audited.keeps_answers() => Answer::Response(listing.into_response()),
+        Some(answer) => answer,
+        None => return Ok(faults::broken()),
     };
     // The client sets the pace of the rest, so the request gives up its slot.
     drop(turn);
@@ -316,8 +324,8 @@ async fn answer(
             audited.streams();
             let permit = permit()?;
             match websocket::asked(parts).await? {
-                Some(websocket) => watch::tell(server, watcher, permit, websocket, &parts.headers),
-                None => Ok(watch::respond(server, watcher, permit)),
+                Some(websocket) => watch::tell(server, watcher, permit, faults, websocket, &parts.headers),
+                None => Ok(watch::respond(server, watcher, permit, faults)),
             }
         }
         Answer::Tunnel(tunnel) => {

@@ -51,9 +51,14 @@ impl std::fmt::Debug for Identity {
 pub(crate) type IdentityFiles = Vec<(String, String)>;
 
 impl Identity {
-    /// A new one, for a cluster in memory.
-    pub(crate) fn generate(pod_range: Option<(Ipv4Addr, u8)>) -> Result<Self, Error> {
-        let token_key = Arc::new(TokenKey::read(&TokenKey::generate()?)?);
+    /// A new one, for a cluster in memory. Without a `token_key` (PEM) it generates that, too.
+    pub(crate) fn generate(pod_range: Option<(Ipv4Addr, u8)>, token_key: Option<&str>) -> Result<Self, Error> {
+        let unusable =
+            |_| Error::new(ErrorKind::Certificate, "the key of ServiceAccount tokens must be a P-256 key in PKCS #8");
+        let token_key = Arc::new(match token_key {
+            Some(pem) => TokenKey::read(pem).map_err(unusable)?,
+            None => TokenKey::read(&TokenKey::generate()?)?,
+        });
         Ok(Self {
             authority: Authority::generate(CLUSTER)?,
             peer_authority: Authority::generate(PEERS)?,

@@ -77,7 +77,7 @@ pub struct ImageDetails {
 mod wasm {
     use std::collections::BTreeMap;
     use std::io;
-    use std::path::Path;
+    use std::path::{Path, PathBuf};
     use std::sync::{Arc, OnceLock, RwLock};
 
     use bytes::Bytes;
@@ -86,7 +86,7 @@ mod wasm {
     use coracle_runtime::canonical_image_name;
     use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WasmOptions, WasmRuntime};
     use futures_util::Stream;
-    use sha2::{Digest as _, Sha256};
+    use ring::digest::{SHA256, digest};
 
     use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
     use crate::{Error, ErrorKind};
@@ -110,7 +110,7 @@ mod wasm {
     impl Images {
         pub(crate) fn set(&self, node: &str, runtime: Arc<WasmRuntime>, builtin: &[Image]) {
             // The same for every node.
-            let _ = self.builtin.set(builtin.iter().map(builtin_record).collect());
+            self.builtin.get_or_init(|| builtin.iter().map(builtin_record).collect());
             self.runtimes.write().expect("nothing panics while it holds the lock").insert(node.to_owned(), runtime);
         }
 
@@ -279,7 +279,7 @@ mod wasm {
     }
 
     fn builtin_record(image: &Image) -> ImageRecord {
-        let digest = format!("sha256:{:x}", Sha256::digest(&image.bytes));
+        let digest = format!("sha256:{}", hex::encode(digest(&SHA256, &image.bytes)));
         ImageRecord {
             name: image.name.clone(),
             digest,
@@ -314,18 +314,23 @@ mod wasm {
         text
     }
 
-    /// The runtime of a node that keeps its state in this directory, or nothing, and runs as many pods with such stacks.
+    /// The runtime of a node that keeps its state in this directory, or only its code in a cache, and runs as many pods with such stacks.
     pub(crate) fn start(
-        directory: Option<&Path>,
+        (directory, code_cache): (Option<&Path>, Option<PathBuf>),
         (pods, stack): (u32, Option<u64>),
         placement: Placement,
         memory: Arc<NodeMemory>,
         builtin: Vec<Image>,
-        (registries, interfaces): (Registries, Vec<Interface>),
+        (registries, interfaces, formats): (
+            Registries,
+            Vec<Interface>,
+            Vec<Arc<dyn crate::component::ApplicationFormat>>,
+        ),
         host: Arc<dyn RuntimeHost>,
     ) -> Result<Arc<WasmRuntime>, Error> {
         let mut options = WasmOptions::default();
         options.state_dir = directory.map(|directory| directory.join("wasm"));
+        options.code_cache = code_cache;
         // Each pod may have a container and, at the same time, a request, a probe or a session.
         options.max_instances = options.max_instances.max(pods.saturating_mul(2));
         options.stack_bytes = stack.unwrap_or(options.stack_bytes);
@@ -333,6 +338,7 @@ mod wasm {
         options.memory = memory;
         options.registries = Some(registries);
         options.interfaces = interfaces;
+        options.formats = formats;
         options.builtin_names = builtin.iter().filter_map(|image| canonical_image_name(&image.name).ok()).collect();
         if !builtin.is_empty() {
             options.builtin_images = Some(Arc::new(move |name: &str| find(&builtin, name)));

@@ -44,7 +44,7 @@
 //! | --- | --- |
 //! | `wasm` (default) | runs pods as WebAssembly |
 //! | `docker` | runs pods on Docker Engine; includes `wasm` |
-//! | `client` | provides an in-process `kube::Client` |
+//! | `client` | provides an in-process `kube::Client`, and `Search`, which finds the bugs of a controller |
 
 #![cfg_attr(
     not(feature = "wasm"),
@@ -67,6 +67,7 @@ mod condition;
 mod data_plane;
 mod error;
 mod extensions;
+mod fault;
 pub mod function;
 mod http;
 mod identity;
@@ -95,9 +96,12 @@ mod restart;
 mod services;
 mod settings;
 mod signer;
+mod stand_in;
 mod start;
 mod supervisor;
 mod system;
+#[cfg(feature = "client")]
+mod testing;
 mod tls;
 mod tokens;
 mod tunnel;
@@ -110,6 +114,7 @@ pub use builder::{ClusterBuilder, ClusterClock};
 pub use cluster::{Cluster, ClusterMember, ClusterResult, MemberStatus};
 pub use condition::Condition;
 pub use error::{Error, ErrorKind, Location};
+pub use fault::{Effect, Fault};
 pub use limits::Limits;
 pub use manifest::options::ApplyOptions;
 pub use manifest::report::{Applied, ApplyOutcome};
@@ -117,6 +122,8 @@ pub use manifest::{IntoManifest, Manifest};
 pub use recovery::{Recovered, delete_data, recover, rotate_keys};
 #[cfg(feature = "wasm")]
 pub use registries::Registries;
+#[cfg(feature = "client")]
+pub use testing::{ClientRequest, Objects, Search, SearchFailure, SearchSummary, TestClient};
 
 /// The connections and the HTTP client of the host and of its functions.
 pub use coracle_runtime_function::{Connection, HttpClient};

@@ -38,6 +38,7 @@ use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
 use crate::data_plane::{self, Ways, WeakApi};
 use crate::extensions::Extensions;
+use crate::fault::injector::Injector;
 use crate::http::fair::PriorityLevels;
 use crate::http::listen::Doors;
 use crate::http::{Access, HttpServer};
@@ -50,7 +51,7 @@ use crate::logs::LogStore;
 use crate::member_file::MemberFile;
 use crate::member_health::Origin;
 use crate::metrics::Metrics;
-use crate::node::{NodeLoop, Nodes};
+use crate::node::{News, NodeLoop, Nodes};
 use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
 use crate::peers::{Network, Peers, search};
@@ -92,6 +93,8 @@ pub(crate) struct Process {
     pub(crate) member_file: Option<MemberFile>,
     pub(crate) shutdown: CancellationToken,
     pub(crate) audit: Option<Arc<AuditLog>>,
+    /// The faults of all clients, where administrators may inject them.
+    pub(crate) faults: Option<Arc<Injector>>,
     /// The reason of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
     /// The queue of orders to stop and start this process's members.
@@ -107,6 +110,8 @@ pub(crate) struct Member {
     pub(crate) node_address: watch::Sender<Option<IpAddr>>,
     /// Whether the member is the leader.
     pub(crate) leads: watch::Receiver<bool>,
+    /// The queue of its node loop, once that runs.
+    pub(crate) nodes: Option<mpsc::UnboundedSender<News>>,
     brain: JoinHandle<()>,
     tasks: Vec<Task>,
     /// The lock of its log, unless its state is in memory.
@@ -134,7 +139,7 @@ impl Process {
             return Ok(());
         };
         let key = member_key(directory)?;
-        let credentials = Credentials::new(member_file.id, self.identity.peer_authority.clone(), key)?;
+        let credentials = Credentials::new(member_file.id, &self.identity.peer_authority, key)?;
         let incoming = Incoming::new(directory.clone());
         let network = Network::new(member_file.id, credentials, address.port(), incoming, self.shutdown.clone());
         network.roster.update(member_file.members.clone());
@@ -170,7 +175,8 @@ impl Process {
         let joined = self.member_file.as_ref().is_some_and(|member_file| member_file.joined);
         let config = if joined { Config::joining(id) } else { Config::single(id) };
         let voters = if joined { Vec::new() } else { self.members().collect() };
-        let config = Config { voters, ..config };
+        // Under virtual time no member stalls, and `Peers` knows of every failure.
+        let config = Config { voters, quiesce: self.clock.is_virtual(), ..config };
         if self.settings.lan { config.lan() } else { config }
     }
 
@@ -193,7 +199,7 @@ impl Process {
 
     fn api_server(&self, id: MemberId, replica: Arc<Replica>, options: Arc<ServerOptions>, rng: Rng) -> Arc<ApiServer> {
         let Self { settings, identity, nodes, peers, .. } = self;
-        let mut authenticator = Authenticator::new(Arc::clone(&identity.token_key));
+        let mut authenticator = Authenticator::new(Arc::clone(&identity.token_key), options.issuer.clone());
         authenticator.allow(&identity.token, UserInfo::admin("admin"));
         let (rng, (pod_range, service_range)) = (Arc::new(Mutex::new(rng)), data_plane::ranges(&options));
         Arc::new_cyclic(|api| ApiServer {
@@ -205,7 +211,7 @@ impl Process {
                 service_range,
                 api_address: options.advertise.parse().ok(),
                 pods: Arc::new(Ways { nodes: Arc::clone(&self.nodes), peers: Arc::clone(&self.peers) }),
-                api: Arc::new(WeakApi { api: api.clone(), clock: self.clock, rng: Arc::clone(&rng) }),
+                api: Arc::new(WeakApi { api: api.clone(), clock: self.clock.clone(), rng: Arc::clone(&rng) }),
                 turns: Turns::default(),
                 addresses: Addresses::default(),
                 traffic: Arc::clone(&self.traffic),
@@ -258,12 +264,13 @@ impl Process {
             images: Arc::clone(&self.images),
             logs: Arc::clone(&self.logs),
             metrics,
+            faults: self.faults.clone(),
             open_ports: Arc::clone(&self.open_ports),
         }
     }
 
     fn server_options(&self, address: Option<SocketAddr>) -> ServerOptions {
-        ServerOptions {
+        let mut options = ServerOptions {
             ca_certificate: self.identity.authority.certificate.clone(),
             x509: Some(crate::signer::PARSER),
             front_proxy_ca_certificate: self.identity.peer_authority.certificate.clone(),
@@ -272,7 +279,11 @@ impl Process {
             openapi: Arc::new(self.settings.descriptions.map_or_else(OpenApi::default, OpenApi::described_by)),
             memory: self.settings.member_memory(),
             ..self.settings.server_defaults()
+        };
+        if let Some(stand_in) = &self.settings.stand_in {
+            stand_in.configure(&mut options);
         }
+        options
     }
 }
 
@@ -315,7 +326,7 @@ impl Member {
             }
         };
         let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
-        let (replica, publisher) = Replica::new(process.clock, brain.clone(), process.shutdown.child_token());
+        let (replica, publisher) = Replica::new(process.clock.clone(), brain.clone(), process.shutdown.child_token());
         let api = process.api_server(id, Arc::new(replica), options, rng);
         let server = Arc::new(process.http_server(id, &api, metrics));
         // A member of the same process cannot wait for room, so it sends into the longer queue.
@@ -323,7 +334,7 @@ impl Member {
         let brain = Brain {
             id,
             plane,
-            clock: process.clock,
+            clock: process.clock.clone(),
             inputs,
             publisher,
             disk,
@@ -337,7 +348,7 @@ impl Member {
         };
         let brain = spawn_brain(brain, process.settings.clock)?;
         let (leads, node_address) = (api.replica.leads.clone(), watch::Sender::new(None));
-        Ok(Self { id, api, server, node_address, leads, brain, tasks: Vec::new(), lock })
+        Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
     }
 
     /// The handles for a controller that needs IO.
@@ -382,15 +393,18 @@ impl Member {
             server.api.options.ranges.service_network,
         )?;
         let _ = server.origin.certificate.set(Arc::clone(&presence.certificate));
-        let doors = Doors { api: presence.certificate.config()?, network: process.peers.network().cloned() };
+        let api = match &process.settings.stand_in {
+            Some(stand_in) => stand_in.tls(&process.identity.authority)?,
+            None => presence.certificate.config()?,
+        };
+        let doors = Doors { api, network: process.peers.network().cloned() };
         if let Some(network) = &doors.network {
             network.serve(&server);
             let named = process.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
             let searching = search::search(Arc::clone(network), process.identity.short_name(), address, named);
             self.spawn("the search for other members", searching);
         }
-        let router = http::router(Arc::clone(&server));
-        self.spawn("the API's socket", http::listen::serve(Arc::clone(&server), listener, doors, router));
+        self.spawn("the API's socket", http::listen::serve(Arc::clone(&server), listener, doors));
         self.spawn(
             "the watch over this machine's addresses",
             presence.keep(Arc::clone(&self.api.replica), self.node_address.clone()),

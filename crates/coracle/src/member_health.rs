@@ -11,6 +11,7 @@ use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
+use crate::peers::MemberReport;
 use crate::tls::ServerCertificate;
 
 /// The labels behind the column ROLES of `kubectl get nodes`: of a member that may vote, and of one that joined as a worker.
@@ -63,7 +64,7 @@ impl HttpServer {
                 ..MemberRecord::voter(own)
             });
         }
-        let member = |MemberRecord { id, name, addresses, .. }| {
+        let member = |MemberRecord { id, name, addresses, wants, .. }| {
             let votes = voters.contains(&id);
             let role = match votes {
                 _ if self.api.peers.is_away(id) => Role::Away,
@@ -73,7 +74,8 @@ impl HttpServer {
             };
             let lost = self.api.peers.lost_at(id).filter(|_| role == Role::Away);
             let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
-            Member { id: id.0, name, role, votes, address: addresses.into_iter().next(), version: None, away_since }
+            let (address, is_worker) = (addresses.into_iter().next(), wants == Wants::Worker);
+            Member { id: id.0, name, role, votes, is_worker, address, version: None, away_since, clock_offset: None }
         };
         Members::new(own.0, records.into_iter().map(member).collect())
     }
@@ -83,7 +85,10 @@ impl HttpServer {
         let Members { own, items, .. } = self.member_health();
         let asked = items.into_iter().map(|member| async move {
             match self.api.peers.report(MemberId(member.id)).await {
-                Some(report) => Member { version: Some(report.version), ..member },
+                Some(MemberReport { version, wall, .. }) => {
+                    let offset = wall.map_or(0, |wall| wall.as_secs() - self.replica.now().wall.as_secs());
+                    Member { version: Some(version), clock_offset: Some(offset), ..member }
+                }
                 None if member.id == own => member,
                 None => Member { role: Role::Away, ..member },
             }

@@ -131,10 +131,12 @@ impl Metrics {
     /// Counts a request whose answer begins. Beyond [`SERIES_MAX`], a new series keeps only its verb and its code.
     pub(crate) fn request(&self, labels: RequestLabels, code: u16, took: Duration) {
         let mut series = Series(labels, Some(code));
-        if self.requests.get(&series).is_none() && self.new_series.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX {
-            series.0 = RequestLabels { verb: series.0.verb, ..RequestLabels::default() };
+        if self.requests.get(&series).map(|counter| counter.inc()).is_none() {
+            if self.new_series.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX {
+                series.0 = RequestLabels { verb: series.0.verb, ..RequestLabels::default() };
+            }
+            self.requests.get_or_create(&series).inc();
         }
-        self.requests.get_or_create(&series).inc();
         self.durations.get_or_create(&Series(series.0, None)).observe(took.as_secs_f64());
     }
 

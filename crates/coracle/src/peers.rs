@@ -12,7 +12,8 @@ mod roster;
 pub(crate) mod search;
 pub(crate) mod snapshot;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
@@ -38,6 +39,10 @@ pub(crate) struct Peers {
     inputs: RwLock<BTreeMap<MemberId, mpsc::Sender<Message>>>,
     /// When each member of this process last stopped.
     left: RwLock<BTreeMap<MemberId, Instant>>,
+    /// The links that a test has cut, from the first member to the second.
+    cut: RwLock<BTreeSet<(MemberId, MemberId)>>,
+    /// Counts the changes of the links between the members of this process.
+    link_changes: AtomicU64,
     network: OnceLock<Arc<Network>>,
 }
 
@@ -55,12 +60,29 @@ pub(crate) struct MemberReport {
     pub(crate) status: Status,
     /// The version of Coracle.
     pub(crate) version: String,
+    /// The wall clock of a member on another machine.
+    pub(crate) wall: Option<coracle_base::Timestamp>,
 }
 
 impl Peers {
     /// Registers a running member.
     pub(crate) fn join(&self, id: MemberId, inputs: mpsc::Sender<Message>) {
         self.inputs.write().expect("nothing panics while it holds the lock").insert(id, inputs);
+        self.links_changed();
+    }
+
+    /// Wakes quiescent members. Whatever changes the outcome of [`Self::send`] within this process must call it.
+    pub(crate) fn links_changed(&self) {
+        self.link_changes.fetch_add(1, Ordering::Relaxed);
+        for inputs in self.inputs.read().expect("nothing panics while it holds the lock").values() {
+            // A member with a full queue steps anyway, and each step reads the count.
+            let _ = inputs.try_send(Input::Tick.into());
+        }
+    }
+
+    /// How often the links between the members of this process have changed.
+    pub(crate) fn link_changes(&self) -> u64 {
+        self.link_changes.load(Ordering::Relaxed)
     }
 
     /// Unregisters a member, which then neither sends nor receives.
@@ -72,6 +94,24 @@ impl Peers {
             // A member with a full queue finds out by its timeout.
             let _ = others.try_send(Input::Gone(id).into());
         }
+        drop(inputs);
+        self.links_changed();
+    }
+
+    /// Cuts or repairs one direction of a link between two members of this process.
+    pub(crate) fn set_link(&self, from: MemberId, to: MemberId, delivers: bool) {
+        let mut cut = self.cut.write().expect("nothing panics while it holds the lock");
+        if delivers {
+            cut.remove(&(from, to));
+        } else {
+            cut.insert((from, to));
+        }
+        drop(cut);
+        self.links_changed();
+    }
+
+    fn is_cut(&self, from: MemberId, to: MemberId) -> bool {
+        self.cut.read().expect("nothing panics while it holds the lock").contains(&(from, to))
     }
 
     /// Adds the network to members on other machines.
@@ -96,7 +136,8 @@ impl Peers {
     /// Sends a message without waiting; false when it is lost for certain.
     pub(crate) fn send(&self, from: MemberId, to: MemberId, message: PeerMessage) -> bool {
         if let Some(inputs) = self.inputs_of(from, to) {
-            return inputs.try_send(Input::Peer(from, message).into()).is_ok();
+            // A cut link tells the sender nothing.
+            return self.is_cut(from, to) || inputs.try_send(Input::Peer(from, message).into()).is_ok();
         }
         self.network.get().is_some_and(|network| network.send(to, message))
     }
@@ -104,7 +145,7 @@ impl Peers {
     /// Sends a whole state; false when it did not arrive.
     pub(crate) async fn send_snapshot(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         if let Some(inputs) = self.inputs_of(snapshot.from, to) {
-            return snapshot.deliver(&inputs).await;
+            return !self.is_cut(snapshot.from, to) && snapshot.deliver(&inputs).await;
         }
         match self.network.get() {
             Some(network) => network.send_state(to, snapshot).await,
@@ -119,7 +160,7 @@ impl Peers {
         let (reply, status) = oneshot::channel();
         inputs.try_send(Message::Status(reply)).ok()?;
         let status = tokio::time::timeout(STATUS_WAIT, status).await.ok()?.ok()?;
-        Some(MemberReport { status, version: env!("CARGO_PKG_VERSION").into() })
+        Some(MemberReport { status, version: env!("CARGO_PKG_VERSION").into(), wall: None })
     }
 
     /// The node usage of the remote members that answer in time.

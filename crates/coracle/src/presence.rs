@@ -21,8 +21,6 @@ use crate::tls::{Authority, ServerCertificate};
 
 /// The interval between checks of the machine's addresses.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How often certificates are signed anew: they are valid for a year.
-const RENEW_EVERY: Duration = Duration::from_hours(24 * 30);
 /// The most addresses that a member publishes.
 const ADDRESSES_MAX: usize = 8;
 /// An unassigned address (RFC 5737). The route to it reveals the machine's own source address.
@@ -59,7 +57,6 @@ impl Presence {
 
     /// Keeps certificates and the list of members as the machine is, until the member stops.
     pub(crate) async fn keep(mut self, replica: Arc<Replica>, node_address: watch::Sender<Option<IpAddr>>) {
-        let mut renewed = tokio::time::Instant::now();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -67,9 +64,8 @@ impl Presence {
             }
             let addresses = addresses(self.listening.ip());
             let moved = addresses != self.addresses;
-            if moved || renewed.elapsed() > RENEW_EVERY {
+            if moved || self.certificate.is_due(replica.now().wall) {
                 self.addresses = addresses;
-                renewed = tokio::time::Instant::now();
                 self.renew();
                 if moved {
                     node_address.send_replace(self.addresses.first().copied());
@@ -84,10 +80,9 @@ impl Presence {
 
     fn renew(&self) {
         let names = names(&self.addresses, self.listening, self.service);
-        let own = self.network.as_ref().map_or(Ok(()), |network| network.credentials.renew());
-        match self.certificate.renew(&names).and(own) {
-            Ok(()) => tracing::info!(addresses = ?self.addresses, "the certificates were signed anew"),
-            Err(error) => tracing::error!(%error, "the certificates cannot be signed anew"),
+        match self.certificate.renew(&names) {
+            Ok(()) => tracing::info!(addresses = ?self.addresses, "the certificate was signed anew"),
+            Err(error) => tracing::error!(%error, "the certificate cannot be signed anew"),
         }
     }
 

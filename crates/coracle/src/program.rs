@@ -1,6 +1,7 @@
 //! What only the binary `coracle` needs. This is no part of the library's API, and changes without notice.
 
 use coracle_api::Registry;
+pub use coracle_apiserver::Components;
 pub use coracle_engine::FEATURE_LEVEL;
 use serde_json::Value;
 
@@ -16,6 +17,7 @@ pub use crate::member_file::{last_address, last_members};
 pub use crate::recovery::delete_container_files;
 #[cfg(feature = "wasm")]
 pub use crate::registries::push_image;
+pub use crate::stand_in::StandIn;
 pub use crate::tls::CertificateRequest;
 use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
 
@@ -46,6 +48,10 @@ pub trait ProgramOptions {
     #[must_use]
     fn descriptions(self, text: fn() -> String) -> Self;
 
+    /// Lets a cluster in memory stand in for the kube-apiserver of a test suite.
+    #[must_use]
+    fn stand_in(self, settings: StandIn) -> Self;
+
     /// Lets a helper change the host's network if this process lacks the privilege. Docker Engine runs this program with these arguments,
     /// as root in the machine's network. The program must then only call [`help_host_network`]. The helper ends with this process.
     #[cfg(feature = "docker")]
@@ -61,6 +67,11 @@ impl ProgramOptions for ClusterBuilder {
 
     fn descriptions(mut self, text: fn() -> String) -> Self {
         self.descriptions = Some(text);
+        self
+    }
+
+    fn stand_in(mut self, settings: StandIn) -> Self {
+        self.stand_in = Some(settings);
         self
     }
 

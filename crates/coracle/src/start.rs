@@ -78,9 +78,10 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         {
             listeners.insert(member_file.id, listener);
         }
+        let token_key = options.stand_in.as_ref().and_then(|stand_in| stand_in.token_key.as_deref());
         let identity = match &directory {
             Some(directory) => Identity::kept_in(directory, options.pod_range)?,
-            None => Identity::generate(options.pod_range)?,
+            None => Identity::generate(options.pod_range, token_key)?,
         };
         options.follow_pod_range(identity.pod_range).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
         let clock = match options.clock {
@@ -101,6 +102,7 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         let process = Arc::new(Process {
             #[cfg(target_os = "linux")]
             privileged,
+            faults: options.allows_faults.then(Arc::default),
             settings: options,
             identity: Arc::new(identity),
             directory,
@@ -180,11 +182,14 @@ async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners
 /// is written after the first start. From then on a user may have deleted the Service of the cluster's DNS, or a default binding.
 pub(crate) fn is_bootstrapped(view: &View) -> bool {
     let has_service = |namespace, name| view.object(&ObjectKey::new(SERVICES, namespace, name)).is_some();
-    // The bootstrap creates the default bindings last, after their roles.
-    let has_roles = view.object(&ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin")).is_some();
     has_service("default", "kubernetes")
-        && ((has_service("kube-system", "kube-dns") && has_roles) || !MemberRecord::all(view).is_empty())
+        && ((has_service("kube-system", "kube-dns") && has_roles(view)) || !MemberRecord::all(view).is_empty())
         && view.object(&ObjectKey::new(NAMESPACES, "", "default")).is_some()
+}
+
+/// The bootstrap creates the default bindings last, after their roles.
+pub(crate) fn has_roles(view: &View) -> bool {
+    view.object(&ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin")).is_some()
 }
 
 /// The name of a member, which its node has, too.

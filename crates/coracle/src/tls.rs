@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 
 use coracle_api::UserInfo;
 use coracle_base::Timestamp;
@@ -20,6 +21,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{NamedGroup, RootCertStore};
 
 use sha2::{Digest as _, Sha256};
+use time::OffsetDateTime;
 
 use crate::Error;
 
@@ -33,8 +35,12 @@ const NAMES: [&str; 6] = [
     "kubernetes.default.svc.cluster.local",
 ];
 
-/// For how long a server's or a member's own certificate is valid. It is signed anew long before.
+/// For how long a server's certificate is valid.
 pub(crate) const CERTIFICATE_DAYS: i64 = 365;
+/// A certificate is signed anew when less than this remains of it.
+const RENEW_BEFORE: Duration = Duration::from_hours(24 * 335);
+/// 2026-12-01, in seconds. This program is younger, so a clock that shows an earlier time is wrong.
+const CLOCK_MIN: i64 = 1_796_083_200;
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
@@ -97,7 +103,7 @@ impl Authority {
         Ok(UserCertificate { certificate: certificate.pem(), expires })
     }
 
-    /// Signs a certificate about a key of one's own, for as many days; from an hour ago, as everything here.
+    /// Signs a certificate about a key of one's own, for as many days.
     pub(crate) fn sign_own(
         &self,
         key: &KeyPair,
@@ -150,6 +156,11 @@ impl ServerCertificate {
         end_of(self.shown.read().expect(UNBROKEN).cert.first()?)
     }
 
+    /// Whether it needs [`Self::renew`] at this time.
+    pub(crate) fn is_due(&self, now: Timestamp) -> bool {
+        is_due(&self.shown.read().expect(UNBROKEN), now)
+    }
+
     /// Shows a new one from now on.
     pub(crate) fn renew(&self, addresses: &[IpAddr]) -> Result<(), Error> {
         let new = Arc::new(server_certificate(&self.authority, addresses)?);
@@ -159,18 +170,26 @@ impl ServerCertificate {
 
     /// The TLS configuration of the API server. A client certificate of the authority is optional.
     pub(crate) fn config(self: &Arc<Self>) -> Result<Arc<rustls::ServerConfig>, Error> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(self.authority.roots()?, provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(|e| Error::tls(&e))?;
-        let mut config = rustls::ServerConfig::builder_with_provider(server_provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|e| Error::tls(&e))?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::<Self>::clone(self));
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Arc::new(config))
+        server_config(self.authority.roots()?, Arc::<Self>::clone(self))
     }
+}
+
+/// The TLS configuration of an API server. A client certificate of one of these authorities is optional.
+pub(crate) fn server_config(
+    clients: Arc<RootCertStore>,
+    shown: Arc<dyn ResolvesServerCert>,
+) -> Result<Arc<rustls::ServerConfig>, Error> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(clients, provider())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|e| Error::tls(&e))?;
+    let mut config = rustls::ServerConfig::builder_with_provider(server_provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| Error::tls(&e))?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(shown);
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
 }
 
 impl ResolvesServerCert for ServerCertificate {
@@ -183,6 +202,11 @@ impl ResolvesServerCert for ServerCertificate {
 pub(crate) fn end_of(der: &[u8]) -> Option<Timestamp> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     Some(Timestamp::from_nanos(certificate.validity().not_after.timestamp().saturating_mul(1_000_000_000)))
+}
+
+/// Whether a certificate of [`CERTIFICATE_DAYS`] needs renewal. The wall clock decides, because only it runs while a machine sleeps.
+pub(crate) fn is_due(certificate: &CertifiedKey, now: Timestamp) -> bool {
+    certificate.cert.first().and_then(|der| end_of(der)).is_none_or(|end| end.saturating_since(now) < RENEW_BEFORE)
 }
 
 fn server_certificate(authority: &Authority, addresses: &[IpAddr]) -> Result<CertifiedKey, Error> {
@@ -295,10 +319,15 @@ pub(crate) fn name(common: &str, organization: Option<&str>) -> DistinguishedNam
     name
 }
 
-/// A validity of `days`, backdated by an hour for clocks that are behind.
-fn validity(days: i64) -> (time::OffsetDateTime, time::OffsetDateTime) {
-    let now = time::OffsetDateTime::now_utc();
-    (now - time::Duration::hours(1), now + time::Duration::days(days))
+/// A validity of `days` from now.
+fn validity(days: i64) -> (OffsetDateTime, OffsetDateTime) {
+    validity_from(OffsetDateTime::now_utc(), days)
+}
+
+/// The validity begins in 1970, because the signer's clock may be ahead and the verifier's behind. A later beginning protects nothing.
+fn validity_from(now: OffsetDateTime, days: i64) -> (OffsetDateTime, OffsetDateTime) {
+    let earliest = OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(CLOCK_MIN);
+    (OffsetDateTime::UNIX_EPOCH, now.max(earliest) + time::Duration::days(days))
 }
 
 /// 256 bits of the operating system's randomness, in hexadecimal: bearer tokens.
@@ -365,5 +394,21 @@ pub(crate) mod tests {
         let user = user_of(&der).unwrap();
         assert_eq!((user.name.as_str(), user.groups), ("jane", vec!["team".into(), "system:authenticated".into()]));
         assert!(authority.sign_user("no request", ("jane", None), 30).is_err());
+    }
+
+    #[test]
+    fn a_certificate_of_a_wrong_clock_is_valid_once_the_clock_is_right() {
+        let right = OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(CLOCK_MIN) + time::Duration::days(25);
+        for wrong in [OffsetDateTime::UNIX_EPOCH, right - time::Duration::days(400), right + time::Duration::hours(2)] {
+            let (begin, end) = validity_from(wrong, CERTIFICATE_DAYS);
+            assert!((begin..end).contains(&right), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_servers_certificate_is_due_after_a_month_of_the_wall_clock() {
+        let certificate = ServerCertificate::new(Authority::generate("coracle-ca").unwrap(), &[]).unwrap();
+        let after = |days: u64| crate::clock::Clock::system().now().wall + Duration::from_hours(24 * days);
+        assert_eq!([29, 31].map(|days| certificate.is_due(after(days))), [false, true]);
     }
 }

@@ -22,9 +22,14 @@ const DNS_PREFIX_MAX: u8 = 27;
 
 /// The actions that create the missing objects, in dependency order.
 pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
-    let dns = dns(view, options);
-    let missing =
-        wanted(options).into_iter().chain([dns]).chain(local_class(view)).filter(|(key, _)| view.object(key).is_none());
+    let mut objects = wanted(options);
+    if options.components.controllers {
+        objects.extend([dns(view, options)].into_iter().chain(local_class(view)));
+    } else {
+        // kube-apiserver makes no such classes, and a default class would change the objects of a test.
+        objects.retain(|(key, _)| ![RUNTIME_CLASSES, INGRESS_CLASSES].contains(&key.resource));
+    }
+    let missing = objects.into_iter().filter(|(key, _)| view.object(key).is_none());
     let creations = missing.map(|(key, object)| Action::Create { key, object });
     creations.chain(roles::wanted(view)).collect()
 }

@@ -62,7 +62,11 @@ pub struct ControlPlaneOptions {
 
 /// The controllers that Coracle runs.
 pub fn default_controllers(options: &ServerOptions, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
-    coracle_controllers::all(&options.ca_certificate, rng)
+    if options.components.controllers {
+        coracle_controllers::all(&options.ca_certificate, rng)
+    } else {
+        coracle_controllers::of_api_server()
+    }
 }
 
 /// A member's state from before its restart.
@@ -99,6 +103,10 @@ pub struct ControlPlane {
     quorum: QuorumMonitor,
     /// When the leader looks at its group again.
     next_look: Instant,
+    /// The revision of the member list that the last look found fulfilled, in a group without learners.
+    fulfilled: Option<Revision>,
+    /// The time of the last step.
+    stepped: Instant,
     /// Whether the view has everything that was acknowledged before this start, and whether that is being asked for.
     current: bool,
     asking: bool,
@@ -157,6 +165,8 @@ impl ControlPlane {
             autopilot: Autopilot::default(),
             quorum: QuorumMonitor::default(),
             next_look: Instant::ZERO,
+            fulfilled: None,
+            stepped: now.mono,
             current: false,
             asking: false,
             heard: now.mono,
@@ -241,18 +251,31 @@ impl ControlPlane {
     /// When the next step has something to do without any other input.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
-        let look = (self.leader.is_some() && self.has_list()).then_some(self.next_look);
+        let look = self.has_to_look().then_some(self.next_look);
         // A hanging disk must fail the waiting transactions, even when Raft needs no timer.
         let hangs = if self.pending.is_empty() { None } else { self.raft.hangs_from() };
-        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs, self.quorum.next_wakeup()]
-            .into_iter()
-            .flatten()
-            .min()
+        // A quiescent member has its leader, and its driver reports a lost link.
+        let checks = if self.raft.is_quiescent() { self.next_check() } else { self.quorum.next_wakeup() };
+        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs, checks].into_iter().flatten().min()
+    }
+
+    /// The next step for the deadlines that Raft's ticks check in passing, while there are no ticks.
+    fn next_check(&self) -> Option<Instant> {
+        let is_waiting = !self.pending.is_empty() || !self.forwards.is_empty();
+        let waiting = is_waiting.then(|| self.stepped + self.options.raft.heartbeat);
+        [waiting, self.next_look_at_levels()].into_iter().flatten().min()
+    }
+
+    /// Whether the autopilot may find a step. In a quiescent group without learners, only a change of the list causes one.
+    fn has_to_look(&self) -> bool {
+        let rests = || self.raft.is_quiescent() && self.fulfilled == Some(self.view.last_change(&MEMBERS));
+        self.leader.is_some() && self.has_list() && !rests()
     }
 
     /// One step. It takes under a millisecond and never waits.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
+        self.stepped = now.mono;
         let is_tick = matches!(input, Input::Tick);
         self.counts.proposals_pending += u64::from(matches!(input, Input::Submit(..)));
         self.take(now, input, &mut out);
@@ -283,6 +306,7 @@ impl ControlPlane {
             Input::Peer(from, message) => self.hear(now, from, message, out),
             Input::Unreachable(member) => self.step_raft(now, raft::Input::Unreachable(member), out),
             Input::Gone(member) => self.step_raft(now, raft::Input::Gone(member), out),
+            Input::LinksChanged => self.step_raft(now, raft::Input::LinksChanged, out),
             Input::SnapshotReceived { from, message, store } => {
                 self.coming = Some(store);
                 self.step_raft(now, raft::Input::Snapshot(from, message), out);
@@ -394,7 +418,7 @@ impl ControlPlane {
             raft::Output::Membership { term, index, membership, .. } => {
                 self.applied = (index, term);
                 self.forwards.applied(index, term, &[]);
-                self.next_look = now.mono;
+                (self.next_look, self.fulfilled) = (now.mono, None);
                 self.belongs(membership, out);
             }
             raft::Output::Dropped(id) => self.dropped(id, &ProposalOutcome::NotLeader, out),
@@ -417,7 +441,7 @@ impl ControlPlane {
     /// Steps down. Waiting transactions can be retried elsewhere, and the leader's state is dropped.
     fn follow(&mut self, out: &mut Vec<Output>) {
         self.leading = None;
-        self.autopilot = Autopilot::default();
+        (self.autopilot, self.fulfilled) = (Autopilot::default(), None);
         if let Some(leader) = self.leader.take() {
             self.next_action = leader.next_action();
         }
@@ -528,7 +552,7 @@ impl ControlPlane {
 
     /// Makes the Raft group match the member list, one step at a time.
     fn look(&mut self, now: Now, out: &mut Vec<Output>) {
-        if self.leader.is_none() || now.mono < self.next_look || !self.has_list() {
+        if now.mono < self.next_look || !self.has_to_look() {
             return;
         }
         self.next_look = now.mono + autopilot::LOOK_EVERY;
@@ -537,7 +561,10 @@ impl ControlPlane {
         let silence = settings.map(|object| Duration::from_secs(object.spec.voter_silence_seconds));
         let silent_max = silence.unwrap_or(self.options.autopilot.silent_max);
         let options = AutopilotOptions { silent_max, ..self.options.autopilot };
-        match self.autopilot.look(now.mono, &options, &records, &status) {
+        let step = self.autopilot.look(now.mono, &options, &records, &status);
+        let is_fulfilled = step.is_none() && status.membership.learners.is_empty() && !status.membership.is_joint();
+        self.fulfilled = is_fulfilled.then(|| self.view.last_change(&MEMBERS));
+        match step {
             None => {}
             Some(autopilot::Step::TransferLead(to)) => self.step_raft(now, raft::Input::TransferLead(to), out),
             Some(autopilot::Step::Change(change)) => {

@@ -11,7 +11,7 @@ use coracle_base::Now;
 
 use crate::cluster_record::{CLUSTERS, ClusterRecord};
 use crate::control_plane::ControlPlane;
-use crate::members::{MemberRecord, Wants};
+use crate::members::{MEMBERS, MemberRecord, Wants};
 use crate::{Input, Output, ProposalId};
 
 /// This program's level. It rises with every version that writes data which its predecessor cannot read.
@@ -29,7 +29,12 @@ pub(crate) struct Levels {
     /// The revision of the record at the last check.
     seen: Option<Revision>,
     next_look: coracle_base::Instant,
+    /// The inputs of the last look that found the record as it should be.
+    agreed: Option<LookInputs>,
 }
+
+/// The revisions of the record and of the member list, and whether this member leads.
+type LookInputs = (Revision, Revision, bool);
 
 impl ControlPlane {
     /// The level that every member of the cluster understands: members must write nothing newer.
@@ -48,14 +53,25 @@ impl ControlPlane {
             }
         }
         // A stale view does no harm: its proposal fails the precondition.
-        if now.mono < self.levels.next_look || !self.has_list() {
+        if now.mono < self.levels.next_look || self.next_look_at_levels().is_none() {
             return;
         }
         self.levels.next_look = now.mono + LOOK_EVERY;
         if let Some(record) = self.wanted_record() {
             let transaction = record.update(self.view());
             self.take(now, Input::Submit(OWN_PROPOSAL, transaction), out);
+        } else {
+            self.levels.agreed = Some(self.look_inputs());
         }
+    }
+
+    /// When this member compares the record with its own level; `None` while nothing has changed since they agreed.
+    pub(crate) fn next_look_at_levels(&self) -> Option<coracle_base::Instant> {
+        (self.has_list() && self.levels.agreed != Some(self.look_inputs())).then_some(self.levels.next_look)
+    }
+
+    fn look_inputs(&self) -> LookInputs {
+        (self.view().last_change(&CLUSTERS), self.view().last_change(&MEMBERS), self.is_leading())
     }
 
     /// The desired record, if it differs from the stored one.

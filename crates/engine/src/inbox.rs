@@ -20,6 +20,7 @@ impl Input {
             Self::Peer(..)
             | Self::Unreachable(_)
             | Self::Gone(_)
+            | Self::LinksChanged
             | Self::SnapshotReceived { .. }
             | Self::Persisted(_)
             | Self::Reserve(_)

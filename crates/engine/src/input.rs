@@ -36,6 +36,8 @@ pub enum Input {
     Unreachable(MemberId),
     /// A member's process appears to have ended: its connection broke, and its port is closed.
     Gone(MemberId),
+    /// A member has started or stopped, or a link has failed or healed: see [`coracle_raft::Config::quiesce`].
+    LinksChanged,
     /// The state that another member sent with [`crate::Output::SendSnapshot`] is here, complete, durable and read.
     SnapshotReceived {
         /// The sender.

@@ -156,7 +156,9 @@ impl Leader {
             out: Vec::new(),
         };
         leader.manager.resync(view);
-        leader.scheduler.resync();
+        if leader.options.components.controllers {
+            leader.scheduler.resync();
+        }
         let missing = bootstrap::missing(view, &leader.options);
         leader.bootstrap(missing.into(), now);
         leader
@@ -174,7 +176,9 @@ impl Leader {
     /// Takes note of a change.
     pub(crate) fn observe(&mut self, view: &View, change: &Change) {
         self.manager.observe(view, change);
-        self.scheduler.observe(change);
+        if self.options.components.controllers {
+            self.scheduler.observe(change);
+        }
     }
 
     /// A node's agent is alive.

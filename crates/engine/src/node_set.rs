@@ -18,7 +18,7 @@ use coracle_api::{Request, Response, Revision, Uid, WatchEvent};
 use coracle_base::{DelayQueue, Instant, Now, Rng};
 use coracle_node::fake::Script;
 use coracle_node::{Checkpoint, Heartbeat, Input, NodeAgent, Output, RequestId};
-use coracle_runtime::RuntimeCommand;
+use coracle_runtime::{ContainerId, RuntimeCommand};
 use coracle_store::View;
 
 use crate::node_feed::NodeFeed;
@@ -55,6 +55,8 @@ pub enum NodeSetInput {
     Agent(Arc<str>, Input),
     /// The answer to [`NodeSetOutput::Request`].
     Answer(Arc<str>, NodeRequest, Response),
+    /// A test kills a container behind the back of its node's agent. A set without that node ignores it.
+    Kill(Arc<str>, ContainerId),
 }
 
 /// An output of [`NodeSet::step`], for one node.
@@ -171,7 +173,9 @@ impl NodeSet {
 
     /// One step. It never waits. Each output comes with the name of its node.
     pub fn step(&mut self, now: Now, input: NodeSetInput) -> std::vec::Drain<'_, (Arc<str>, NodeSetOutput)> {
-        self.now = now;
+        if crate::clock_jumped(std::mem::replace(&mut self.now, now), now) {
+            self.step_all(|| Input::ClockJumped);
+        }
         self.turns = self.turns.saturating_add(1);
         match input {
             NodeSetInput::Tick => self.tick(),
@@ -200,6 +204,7 @@ impl NodeSet {
             NodeSetInput::Answer(node, NodeRequest(Requester::Event(event)), response) => {
                 self.event_written(&node, &event, &response);
             }
+            NodeSetInput::Kill(node, container) => self.kill(node, container),
         }
         self.out.drain(..)
     }
@@ -220,6 +225,18 @@ impl NodeSet {
         }
         self.step_agent(&name, Input::HeartbeatEvery(self.heartbeat_interval));
         name
+    }
+
+    fn kill(&mut self, name: Arc<str>, container: ContainerId) {
+        let command = RuntimeCommand::KillContainer(container);
+        match self.nodes.get_mut(&name).map(|node| &mut node.fake) {
+            Some(Some(fake)) => {
+                fake.command(&command, self.now);
+                self.tell_due(&name);
+            }
+            Some(None) => self.out.push((name, NodeSetOutput::Runtime(command))),
+            None => {}
+        }
     }
 
     /// Tells a real node everything, and that this was everything. The feed must be at `view`.
@@ -260,10 +277,14 @@ impl NodeSet {
             return;
         }
         let settings = view.typed::<SettingsObject>(&ClusterSettings::key());
-        self.heartbeat_interval =
-            settings.map_or_else(ClusterSettings::default, |object| object.spec).heartbeat_interval();
+        let interval = settings.map_or_else(ClusterSettings::default, |object| object.spec).heartbeat_interval();
+        self.heartbeat_interval = interval;
+        self.step_all(|| Input::HeartbeatEvery(interval));
+    }
+
+    fn step_all(&mut self, input: impl Fn() -> Input) {
         for node in self.nodes.keys().cloned().collect::<Vec<_>>() {
-            self.step_agent(&node, Input::HeartbeatEvery(self.heartbeat_interval));
+            self.step_agent(&node, input());
         }
     }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::digest::digest;
+use crate::registry::Described;
 use crate::registry::unpack::BYTES_MAX;
 
 /// The most symbolic links in one path: Linux's bound.
@@ -36,6 +37,25 @@ pub struct ImageConfig {
     /// The working directory; empty: none is named.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
+    /// The description of an application. The image's files are then one folder, in which each has its [`content_name`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub application: Option<Description>,
+}
+
+/// The layer that describes an application: several programs with their files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Description {
+    /// Its media type, which ends with `+config`.
+    pub media_type: String,
+    /// Its digest.
+    pub digest: String,
+}
+
+/// The name of an application's file with this digest. `None`: the text is no SHA-256 digest.
+pub fn content_name(digest: &str) -> Option<String> {
+    let is_hex = |hex: &&str| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
+    digest.strip_prefix("sha256:").filter(is_hex).map(|hex| format!("sha256-{hex}"))
 }
 
 /// The file system of an image in the store.
@@ -63,17 +83,22 @@ pub struct Unpacked {
 
 impl Unpacked {
     /// Finishes the tree of these layers, and returns its program too. A config without a program gets the tree's only one.
+    /// An application's first program stands for it.
     ///
     /// The error is a sentence that begins with "it".
     pub(crate) fn new(
         tree: TempDir,
         layers: &[OciDescriptor],
         config: &mut ImageConfig,
+        application: Option<Described>,
     ) -> Result<(Self, NamedTempFile), String> {
         let failed = |error: io::Error| format!("its files cannot be unpacked: {error}");
         let top = tree.path();
         let found = confine_links(top).map_err(failed)?;
-        let program = if let Some(name) = config.entrypoint.first().or(config.cmd.first()) {
+        let program = if let Some(Described { description, program }) = application {
+            config.application = Some(Description { media_type: description.media_type, digest: description.digest });
+            content_name(&program).ok_or_else(|| format!("its digest {program:?} is not of SHA-256"))?.into()
+        } else if let Some(name) = config.entrypoint.first().or(config.cmd.first()) {
             let program = find(top, name, &config.working_dir, &config.env, |path| top.join(path).is_file());
             program.ok_or_else(|| format!("it has no file {name:?}, which its entry point names"))?
         } else {
@@ -86,7 +111,7 @@ impl Unpacked {
         let mut file = NamedTempFile::new_in(top.parent().unwrap_or(top)).map_err(failed)?;
         io::copy(&mut from, file.as_file_mut()).map_err(failed)?;
         // Each container gets a copy of the tree. Most images hold only their program, and their pods need no copy of that.
-        let size = if found.len() == 1 {
+        let size = if found.len() == 1 && config.application.is_none() {
             fs::remove_file(top.join(&program)).map_err(failed)?;
             0
         } else {

@@ -16,7 +16,7 @@ mod registry;
 mod store;
 
 pub use error::Error;
-pub use files::{IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked};
+pub use files::{Description, IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked, content_name};
 pub use inspect::{ImageDetails, Inspection, inspect};
 pub use registry::{
     Contents, Endpoint, Fetched, Fetcher, HostSettings, Mirror, PushError, Registries, is_wasm_archive, push,

@@ -26,6 +26,7 @@ use regex::Regex;
 
 pub(crate) use archive::Archive;
 pub use archive::is_wasm_archive;
+pub(crate) use artifact::Described;
 pub use fetch::{Contents, Fetched, Fetcher};
 pub use push::{PushError, push};
 

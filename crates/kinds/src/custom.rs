@@ -87,10 +87,14 @@ impl Strategy for CustomStrategy {
         self.root.apply_defaults(object);
     }
 
+    fn default_applied(&self, object: &mut Value) {
+        self.root.apply_only_defaults(object);
+    }
+
     fn prepare_create(&self, _: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         // The client's status is dropped by now, but the schema may have a default for it.
         if self.root.defaulted.iter().any(|name| name == "status") {
-            self.root.apply_defaults(object);
+            self.root.apply_only_defaults(object);
         }
         Ok(())
     }

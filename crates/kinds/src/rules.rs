@@ -165,13 +165,23 @@ impl Rules {
 
     /// Fills in the fields that the client left out.
     pub fn default(&self, object: &mut Value) {
+        self.fill(object);
+        self.strategy.default(object);
+    }
+
+    /// The same after a server-side apply. A custom object keeps its nulls then, so that validation refuses them as in Kubernetes.
+    pub fn default_applied(&self, object: &mut Value) {
+        self.fill(object);
+        self.strategy.default_applied(object);
+    }
+
+    fn fill(&self, object: &mut Value) {
         for default in &self.defaults {
             path::fill(object, &default.path, default);
         }
         if let Some(template) = self.pod_template.filter(|at| !at.is_empty()).and_then(|at| object.pointer_mut(at)) {
             default_template(template);
         }
-        self.strategy.default(object);
     }
 
     /// Runs Kubernetes' own mutating admission over a new object.

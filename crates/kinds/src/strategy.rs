@@ -42,6 +42,21 @@ impl Default for Ranges {
     }
 }
 
+/// The parts of a cluster that a test's API server may lack. A real cluster has them all.
+#[derive(Clone, Copy, Debug)]
+pub struct Components {
+    /// The work of kube-controller-manager and kube-scheduler. Without it, the cluster does only what kube-apiserver does.
+    pub controllers: bool,
+    /// The admission plugin `ServiceAccount`, which gives a pod its account and its token.
+    pub service_account_admission: bool,
+}
+
+impl Default for Components {
+    fn default() -> Self {
+        Self { controllers: true, service_account_admission: true }
+    }
+}
+
 /// Pure functions over DER. The driver supplies them, because the library behind them links a source of randomness.
 #[derive(Clone, Copy, Debug)]
 pub struct X509Parser {
@@ -62,6 +77,8 @@ pub struct StrategyContext<'a> {
     pub rng: &'a mut Rng,
     /// The ranges to allocate from.
     pub ranges: &'a Ranges,
+    /// The parts that the cluster has.
+    pub components: Components,
     /// The driver's X.509 parser, if it has one.
     pub x509: Option<X509Parser>,
     /// The permissions in the view.
@@ -79,6 +96,11 @@ pub trait Strategy: fmt::Debug + Send + Sync {
     /// Fills in omitted fields, on every write; it must be idempotent.
     fn default(&self, object: &mut Value) {
         let _ = object;
+    }
+
+    /// [`Self::default`] for the result of a server-side apply.
+    fn default_applied(&self, object: &mut Value) {
+        self.default(object);
     }
 
     /// Kubernetes' own mutating admission of a new object. It runs before and after mutating webhooks, so it must be idempotent.

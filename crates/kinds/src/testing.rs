@@ -60,6 +60,7 @@ impl World {
             now: now(),
             rng: &mut self.rng,
             ranges: &Ranges::default(),
+            components: crate::strategy::Components::default(),
             x509: None,
             access: Authorizer::default().access(&view),
             request: &self.request,

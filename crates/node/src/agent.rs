@@ -150,6 +150,8 @@ impl NodeAgent {
                 self.shared.config.address = address;
                 self.node.report_again();
             }
+            Input::Resolver(resolver) => self.shared.config.resolver = resolver,
+            Input::ClockJumped => self.pods.clock_jumped(now),
             Input::Measured(supplies) => {
                 self.eviction.measured(&supplies, (&mut self.pods, &mut self.images, &self.usage), &mut context);
             }

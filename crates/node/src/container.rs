@@ -503,9 +503,9 @@ impl Container {
         }
     }
 
-    /// The runtime lacks imports of the program. The Events of further starts add to the first one's count.
-    pub(crate) fn missing_imports(&mut self, pod: &PodView, message: String, context: &mut Context<'_>) {
-        self.event(pod, context, EventType::Warning, reasons::MISSING_IMPORTS, message);
+    /// Reports a warning of the runtime. The Events of further starts add to the first one's count.
+    pub(crate) fn warn(&mut self, pod: &PodView, reason: &'static str, message: String, context: &mut Context<'_>) {
+        self.event(pod, context, EventType::Warning, reason, message);
     }
 
     /// The runtime started the instance, or not.

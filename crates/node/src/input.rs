@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::{GroupResource, Response, WatchEvent};
-use coracle_runtime::RuntimeEvent;
+use coracle_runtime::{Resolver, RuntimeEvent};
 use serde::{Deserialize, Serialize};
 
 use crate::Supplies;
@@ -42,6 +42,10 @@ pub enum Input {
     HeartbeatEvery(Duration),
     /// The node is reached at another address.
     AddressChanged(IpAddr),
+    /// The machine's resolver, for the pods that start from now on.
+    Resolver(Resolver),
+    /// The machine slept, or its wall clock was set.
+    ClockJumped,
     /// A measurement of the machine, every two seconds or more often. A node that gets none is never under pressure.
     Measured(Supplies),
     /// Time has passed: give it at [`crate::NodeAgent::next_wakeup`] and once right after the agent was made.

@@ -279,6 +279,11 @@ impl PodWorker {
         })
     }
 
+    /// The wall clock has jumped. The next advance checks the active deadline.
+    pub(crate) fn clock_jumped(&mut self, now: coracle_base::Now) {
+        self.tokens.clock_jumped(now);
+    }
+
     /// When it wants to be advanced again.
     pub(crate) fn next_wakeup(&self, now: coracle_base::Now) -> Option<Instant> {
         // The others are not advanced before the init containers are over, but for the one whose image decides the runtime. Containers
@@ -610,11 +615,11 @@ impl PodWorker {
         }
     }
 
-    /// A container's program has imports that the runtime lacks.
-    pub(crate) fn missing_imports(&mut self, id: &ContainerId, message: String, context: &mut Context<'_>) {
+    /// Reports a warning of the runtime about a new container.
+    pub(crate) fn warn(&mut self, id: &ContainerId, reason: &'static str, message: String, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
-            container.missing_imports(&pod, message, context);
+            container.warn(&pod, reason, message, context);
         }
     }
 

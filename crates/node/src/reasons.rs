@@ -41,6 +41,7 @@ pub(crate) const POD_INITIALIZING: &str = "PodInitializing";
 pub(crate) const POST_START_HOOK_ERROR: &str = "PostStartHookError";
 pub(crate) const PULLED: &str = "Pulled";
 pub(crate) const PULLING: &str = "Pulling";
+pub(crate) const SETTING_IGNORED: &str = "SettingIgnored";
 pub(crate) const READINESS_GATES_NOT_READY: &str = "ReadinessGatesNotReady";
 pub(crate) const RESIZE_COMPLETED: &str = "ResizeCompleted";
 pub(crate) const RESIZE_DEFERRED: &str = "ResizeDeferred";

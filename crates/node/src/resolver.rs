@@ -20,9 +20,9 @@ pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
     let on_host = spec.host_network();
     let mut resolver = match spec.dns_policy() {
         "None" => Resolver::default(),
-        "Default" => config.resolver.clone(),
         "ClusterFirstWithHostNet" => cluster(pod, config),
         _ if on_host => config.resolver.clone(),
+        "Default" => of_node(config),
         _ => cluster(pod, config),
     };
     let own = spec.dns_config();
@@ -43,10 +43,22 @@ pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
     resolver
 }
 
+/// The node's resolver for a pod with a network of its own, which cannot reach the machine's loopback.
+///
+/// systemd-resolved listens only there. The cluster's DNS then stands in, because it asks the machine's resolver.
+fn of_node(config: &NodeConfig) -> Resolver {
+    let mut resolver = config.resolver.clone();
+    resolver.nameservers.retain(|server| !server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()));
+    if resolver.nameservers.is_empty() {
+        resolver.nameservers.extend(config.cluster_dns.iter().map(IpAddr::to_string));
+    }
+    resolver
+}
+
 /// The cluster's DNS; the node's own resolver where the node has none to offer.
 fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
     if config.cluster_dns.is_empty() {
-        return config.resolver.clone();
+        return of_node(config);
     }
     let domain = &config.cluster_domain;
     let mut searches = vec![format!("{}.svc.{domain}", pod.namespace()), format!("svc.{domain}"), domain.clone()];
@@ -78,13 +90,17 @@ mod tests {
 
     use super::*;
 
-    fn resolver(mut spec: Value, dns: &[&str]) -> Resolver {
+    fn resolver(spec: Value, dns: &[&str]) -> Resolver {
+        resolver_beside("192.0.2.1", spec, dns)
+    }
+
+    fn resolver_beside(machine: &str, mut spec: Value, dns: &[&str]) -> Resolver {
         spec["containers"] = json!([]);
         let pod = json!({"metadata": {"name": "p", "namespace": "shop", "uid": "u"}, "spec": spec});
         let mut config = NodeConfig::new("n");
         config.cluster_dns = dns.iter().map(|address| address.parse().unwrap()).collect();
         config.resolver =
-            Resolver { nameservers: vec!["192.0.2.1".into()], searches: vec!["lan".into()], options: Vec::new() };
+            Resolver { nameservers: vec![machine.into()], searches: vec!["lan".into()], options: Vec::new() };
         of(&PodView::of_value(pod).unwrap(), &config)
     }
 
@@ -120,5 +136,13 @@ mod tests {
         let own = json!({"dnsPolicy": "None", "dnsConfig": {"nameservers": ["192.0.2.9"]}});
         let only = Resolver { nameservers: vec!["192.0.2.9".into()], ..Resolver::default() };
         assert_eq!(resolver(own, &["10.42.0.1"]), only);
+    }
+
+    #[test]
+    fn a_resolver_on_the_machines_loopback_is_asked_directly_only_from_the_machines_network() {
+        let servers = |spec| resolver_beside("127.0.0.53", spec, &["10.42.0.1"]).nameservers;
+        assert_eq!(servers(json!({"dnsPolicy": "Default"})), ["10.42.0.1"]);
+        assert_eq!(servers(json!({"dnsPolicy": "Default", "hostNetwork": true})), ["127.0.0.53"]);
+        assert_eq!(servers(json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true})), ["127.0.0.53"]);
     }
 }

@@ -4,6 +4,7 @@ mod election;
 mod guard;
 mod hanging;
 mod io;
+mod quiescence;
 mod ready;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,6 +15,7 @@ use coracle_base::{Instant, Now, Rng};
 use raft::eraftpb::{self, Entry};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
+use self::quiescence::Quiescence;
 use crate::log::Log;
 use crate::membership::Step;
 use crate::message::to_raft;
@@ -52,6 +54,7 @@ pub struct Member {
     next_tick: Instant,
     /// How long this leader has not checked its majority.
     unchecked: Duration,
+    quiescence: Quiescence,
     next_persist: PersistId,
     /// The raft crate's ready number for each batch in flight.
     persisting: VecDeque<(PersistId, u64)>,
@@ -117,6 +120,7 @@ impl Member {
             standing: (0, StateRole::Follower, 0),
             next_tick,
             unchecked: Duration::ZERO,
+            quiescence: Quiescence::awake(now),
             next_persist: PersistId(1),
             persisting: VecDeque::new(),
             awaited: None,
@@ -177,6 +181,8 @@ impl Member {
     pub fn next_wakeup(&self) -> Option<Instant> {
         if !self.begun {
             Some(Instant::ZERO)
+        } else if self.is_quiescent() {
+            [self.reads.next_expiry(), self.reads.next_wakeup(self.config.heartbeat)].into_iter().flatten().min()
         } else if !self.is_alone() {
             [Some(self.next_due()), self.reads.next_wakeup(self.config.heartbeat)].into_iter().flatten().min()
         } else if self.is_due_to_lead() {
@@ -194,7 +200,7 @@ impl Member {
         self.pass_time(now, &input);
         match input {
             Input::Tick => {}
-            Input::Message(from, message) => self.receive(from, message),
+            Input::Message(from, message) => self.receive(now, from, message),
             Input::Snapshot(from, message) => self.receive_snapshot(from, message),
             Input::SnapshotSent(to, complete) => {
                 let outcome = if complete { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
@@ -202,6 +208,7 @@ impl Member {
             }
             Input::Unreachable(member) => self.node.report_unreachable(member.0),
             Input::Gone(member) => self.gone(member),
+            Input::LinksChanged => self.links_changed(now),
             Input::Persisted(id) => self.persisted(id),
             Input::Propose(id, data) => self.propose(id, &data),
             Input::ChangeMembership(id, change) => self.change_membership(id, &change),
@@ -226,6 +233,7 @@ impl Member {
         self.pin_election_timeout();
         self.watch_disk(now);
         self.answer_heartbeats_early(now);
+        self.quiesce_or_wake(now);
         if self.node.store().take_wanted() {
             self.out.push(Output::SnapshotWanted);
         }
@@ -240,7 +248,7 @@ impl Member {
         }
     }
 
-    fn receive(&mut self, from: MemberId, message: Message) {
+    fn receive(&mut self, now: Now, from: MemberId, message: Message) {
         // A descriptor without its state: a log without its state is worse than being late.
         if message.is_snapshot() || !self.bears(from, &message) {
             return;
@@ -255,8 +263,10 @@ impl Member {
             }
             return;
         }
+        let is_last_heartbeat = message.is_last_heartbeat();
         // A message that does not fit the member's state is stale, not an error of ours.
         let _ = self.node.step(message.0);
+        self.heard(now, from, is_last_heartbeat);
     }
 
     fn receive_snapshot(&mut self, from: MemberId, message: Message) {

@@ -7,7 +7,7 @@ use coracle_base::wire::{self, Damage};
 use raft::eraftpb::{self, ConfState, Entry, EntryType, MessageType, Snapshot};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::{EntryKind, LogEntry, Membership, SnapshotMark};
+use crate::{EntryKind, LogEntry, MemberId, Membership, SnapshotMark};
 
 const FORMAT: u8 = 2;
 /// No index and no term comes near this by counting: behind it sums would overflow.
@@ -112,6 +112,21 @@ impl Message {
     /// Whether it answers a request for a vote.
     pub(crate) fn is_vote(&self) -> bool {
         matches!(self.0.get_msg_type(), MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse)
+    }
+
+    /// A heartbeat that commits nothing.
+    pub(crate) fn heartbeat(from: MemberId, to: MemberId, term: u64) -> Self {
+        let msg_type = MessageType::MsgHeartbeat;
+        Self(eraftpb::Message { msg_type, from: from.0, to: to.0, term, ..eraftpb::Message::default() })
+    }
+
+    /// Marks a heartbeat as the last one before quiescence. The raft crate does not read `reject` in a heartbeat.
+    pub(crate) fn mark_as_last_heartbeat(&mut self) {
+        self.0.reject = true;
+    }
+
+    pub(crate) fn is_last_heartbeat(&self) -> bool {
+        self.0.get_msg_type() == MessageType::MsgHeartbeat && self.0.reject
     }
 
     /// The bytes that travel, with a format version.

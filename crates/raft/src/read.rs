@@ -64,6 +64,12 @@ impl Reads {
         Some(self.asked.filter(|_| *first <= self.rounds).map_or(Instant::ZERO, |asked| asked + patience))
     }
 
+    /// When the oldest read has waited too long.
+    pub(crate) fn next_expiry(&self) -> Option<Instant> {
+        let (_, (asked, _)) = self.answered.front().or(self.waiting.front())?;
+        Some(*asked + READ_WAIT + Duration::from_millis(1))
+    }
+
     /// Gives up the round on its way, so that it is asked again at once.
     pub(crate) fn retry(&mut self) {
         self.asked = None;

@@ -3,7 +3,7 @@
 //! Each is an [`Interface`], as a host program makes them. They are linked by hand, because they are small and `bindgen!` costs build time.
 
 mod config;
-mod key_value;
+pub(crate) mod key_value;
 mod lifecycle;
 mod logging;
 

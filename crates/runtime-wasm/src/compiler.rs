@@ -3,8 +3,9 @@
 //! The cost of an image is the size of its functions. Small and large images have separate queues, and each queue takes the cheapest first.
 //! Cranelift compiles a small image directly. Winch compiles a large one first, and Cranelift follows at a low priority.
 //! New instances then take the optimised code; a running instance keeps the code that it started with.
-//! Only optimised code is kept in files.
+//! A state folder keeps only optimised code. A cache keeps quick code too, because a short test ends before Cranelift does.
 
+mod cache;
 mod machine_code;
 mod queue;
 
@@ -18,8 +19,10 @@ use bytes::Bytes;
 use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
 use tokio::sync::{OnceCell, watch};
 
+use self::cache::CodeCache;
 use self::machine_code::{CodeFiles, MachineCode};
 use self::queue::Queue;
+use crate::application::{ApplicationFormat, adapted};
 use crate::binary::code_size;
 use crate::engine::{Engines, Flavor};
 use crate::interface::Interfaces;
@@ -33,6 +36,8 @@ use crate::slices::Metering;
 const KEPT_MAX: usize = 64;
 /// The bytes of functions from which an image is large. Cranelift takes about a second of processor time for them.
 pub(crate) const LARGE: u64 = 512 << 10;
+/// The bytes of functions from which an image starts on quick code. In cargo's default profile, Cranelift takes seconds for a small one.
+const QUICK_FROM: u64 = if cfg!(debug_assertions) { 16 << 10 } else { LARGE };
 /// The niceness of a compilation that no container waits for: it gets a tenth of a busy core.
 const BACKGROUND: i32 = 10;
 /// The time that waiting containers get to start on quick code. Even nice threads delay them, through caches and the process's memory map.
@@ -42,8 +47,11 @@ const HEAD_START: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Compiler {
     files: CodeFiles,
+    /// Only without a folder for `files`.
+    cache: Option<CodeCache>,
     images: Arc<ImageStore>,
     engines: Arc<Engines>,
+    pub(crate) formats: Vec<Arc<dyn ApplicationFormat>>,
     quick_start: bool,
     /// Reads images and loads kept code, so neither waits for a compilation.
     reading: Queue,
@@ -88,10 +96,17 @@ impl Compiler {
         options: &WasmOptions,
     ) -> Self {
         let queue = || Queue::new(options.compile_concurrency);
+        let cache = options.code_cache.as_ref().filter(|_| dir.is_none()).and_then(|path| {
+            let refused =
+                |error: &_| tracing::warn!(path = %path.display(), %error, "cannot use the cache of compiled code");
+            CodeCache::open(path).inspect_err(refused).ok()
+        });
         Self {
             files: CodeFiles(dir),
+            cache,
             images,
             engines,
+            formats: options.formats.clone(),
             // wasmtime supports Winch at its first tier, with fuzzing and security releases, on x86-64.
             quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
             reading: queue(),
@@ -180,20 +195,17 @@ impl Compiler {
         if let Some(compiled) = kept {
             return Program::new(job.flavor, &compiled, job.imports);
         }
-        if job.cost < LARGE {
-            return self.run(&self.small, job.cost, move |this| this.optimised_program(&job)).await;
-        }
-        entry.is_slow.send_replace(true);
-        let program = self.build_large(job, image.size, metering).await;
+        entry.is_slow.send_replace(job.cost >= LARGE);
+        let program = self.compile(job, image.size, metering).await;
         entry.is_slow.send_replace(false);
         program
     }
 
-    async fn build_large(self: &Arc<Self>, job: Job, size: u64, metering: Metering) -> Result<Arc<Program>, String> {
+    async fn compile(self: &Arc<Self>, job: Job, size: u64, metering: Metering) -> Result<Arc<Program>, String> {
         // A guest's count of instructions must not depend on the moment of its start.
-        let may_be_quick = self.quick_start && metering == Metering::Off;
-        let again = job.clone();
-        let built = self.run(&self.large, job.cost, move |this| {
+        let may_be_quick = self.quick_start && metering == Metering::Off && job.cost >= QUICK_FROM;
+        let (again, is_large) = (job.clone(), job.cost >= LARGE);
+        let built = self.run(if is_large { &self.large } else { &self.small }, job.cost, move |this| {
             let started = Instant::now();
             // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift has the last word on an image.
             let quick = may_be_quick.then(|| this.quick_program(&job)).and_then(|quick| {
@@ -201,7 +213,9 @@ impl Compiler {
             });
             let is_quick = quick.is_some();
             let program = quick.map_or_else(|| this.optimised_program(&job), Ok)?;
-            this.kept().last_large = Some((size, started.elapsed()));
+            if is_large {
+                this.kept().last_large = Some((size, started.elapsed()));
+            }
             Ok((program, is_quick))
         });
         let (program, is_quick) = built.await?;
@@ -233,17 +247,25 @@ impl Compiler {
         let is_concurrent = imports.iter().any(|import| self.interfaces().is_concurrent(import));
         let calls = if is_concurrent { Calls::Concurrent } else { offers::calls(&bytes) };
         let flavor = self.engines.flavor(metering, calls)?;
-        let kept = self.files.load(&flavor, &digest);
+        let kept = match &self.cache {
+            Some(cache) => MachineCode::cached(cache, &flavor, &digest).and_then(|code| code.load(&flavor.engine).ok()),
+            None => self.files.load(&flavor, &digest),
+        };
         Ok((Job { digest, flavor, calls, cost: code_size(&bytes), imports }, kept))
     }
 
     fn contents(&self, digest: &str) -> Result<Bytes, String> {
-        self.images.contents(digest).map_err(|error| format!("{:#}", wasmtime::Error::new(error)))
+        let stored = self.images.contents(digest).map_err(|error| format!("{:#}", wasmtime::Error::new(error)))?;
+        Ok(adapted(&self.formats, &stored).map_or(stored, Bytes::from))
     }
 
     fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
         let flavor = self.engines.quick(job.calls)?;
-        let compiled = MachineCode::compile(&flavor, &self.contents(&job.digest)?, 0)?.load(&flavor.engine)?;
+        let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?, 0);
+        let compiled = match &self.cache {
+            Some(cache) => MachineCode::load_through(cache, &flavor, &job.digest, compile)?,
+            None => compile()?.load(&flavor.engine)?,
+        };
         Program::new(flavor, &compiled, job.imports.clone())
     }
 
@@ -252,9 +274,12 @@ impl Compiler {
     }
 
     fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
+        let compile = || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?, niceness);
+        if let Some(cache) = &self.cache {
+            return MachineCode::load_through(cache, &job.flavor, &job.digest, compile);
+        }
         let was_stored = self.images.has(&job.digest);
-        let code = MachineCode::compile(&job.flavor, &self.contents(&job.digest)?, niceness)?;
-        let compiled = self.files.keep(&job.flavor, &job.digest, &code);
+        let compiled = self.files.keep(&job.flavor, &job.digest, &compile()?);
         // An image that was removed during its compilation leaves no file.
         if was_stored && !self.images.has(&job.digest) {
             self.files.remove(&job.digest);
@@ -270,7 +295,9 @@ impl Compiler {
     /// The details of an image; `None`: there is none of this name.
     pub(crate) fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
         let offered = self.interfaces().offered();
-        self.images.inspect(name, self.files.dir(), |binary| offers::missing(binary, &offered))
+        self.images.inspect(name, self.files.dir(), |binary| {
+            offers::missing(adapted(&self.formats, binary).as_deref().unwrap_or(binary), &offered)
+        })
     }
 
     /// Removes the code of images that left the store unnoticed: by a newer pull, or while the node was down.

@@ -14,6 +14,7 @@ use crate::flow::{Flow, FromGuest, GuestIn};
 use crate::guest::environment::{Environment, Stdio};
 use crate::guest::{Guest, States, charge_last_fuel};
 use crate::library::{self, Library};
+use crate::membership::Routing;
 use crate::platform::Platform;
 use crate::program::{Code, Command, Entry, Program};
 use crate::shared::Shared;
@@ -39,11 +40,20 @@ pub(crate) struct Container {
     pub(crate) input: Option<Input>,
     /// The calls of a program that is a library.
     pub(crate) library: Option<Box<Library>>,
+    /// The components of an application. `program` is then the first one's, and never runs in `environment`.
+    pub(crate) application: Option<Box<Assembly>>,
     /// Keeps the states of the imported interfaces until the container has ended.
     states: Mutex<Option<Arc<States>>>,
     state: Mutex<State>,
     /// Becomes true when the run is over and told.
     over: watch::Sender<bool>,
+}
+
+/// The components of an application. Each is a container that is never started, with the account of the whole.
+#[derive(Debug)]
+pub(crate) struct Assembly {
+    pub(crate) routing: Arc<Routing>,
+    pub(crate) components: Vec<Arc<Container>>,
 }
 
 /// A standard input that stays open for attaching clients.
@@ -111,10 +121,15 @@ impl Container {
             termination_message,
             input,
             library: library.map(Box::new),
+            application: None,
             states: Mutex::new(states),
             state: Mutex::new(State::Created),
             over: watch::Sender::new(false),
         }
+    }
+
+    pub(crate) fn with_application(self, application: Assembly) -> Self {
+        Self { application: Some(Box::new(application)), ..self }
     }
 
     pub(crate) fn id(&self) -> &ContainerId {
@@ -164,6 +179,11 @@ impl Container {
         self.over.send_replace(true);
         // The host's own tasks for this container may wait for that.
         self.end(Ending::Stop);
+        self.application.iter().flat_map(|application| &application.components).for_each(|one| one.drop_states());
+        self.drop_states();
+    }
+
+    fn drop_states(&self) {
         let states = self.states.lock().unwrap_or_else(PoisonError::into_inner).take();
         // The host's `Drop` may block or panic.
         if states.is_some() {
@@ -230,8 +250,8 @@ pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit
 async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: OwnedSemaphorePermit) -> Exit {
     let code = container.program.code();
     let entry = match code.entry() {
-        Ok(Some(entry)) => entry,
-        Ok(None) => return exit::code(0),
+        Ok(Some(entry)) if container.application.is_none() => entry,
+        Ok(_) => return exit::code(0),
         Err(missing) => return exit::failed(&missing),
     };
     let store = match container.own_store(&code, shared) {

@@ -152,9 +152,15 @@ impl Flavor {
             // A single thread writes these tables while the pod waits. Without them a trap still names its functions, but no offsets.
             config.generate_address_map(false).debug_symbols(false);
         }
+        let is_virtual = engines.slicing.is_by_fuel();
+        if is_virtual {
+            // A test waits for the compiler, and seldom for its guests. Fuel counts WebAssembly's instructions, so virtual time stays the same.
+            config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows));
+        }
         let is_concurrent = calls == Calls::Concurrent;
         config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);
-        config.epoch_interruption(true).consume_fuel(metering == Metering::On);
+        // Under virtual time fuel ends each slice, and no thread advances the epoch.
+        config.epoch_interruption(!is_virtual).consume_fuel(metering == Metering::On);
         // A stack is address space until a guest goes deep. Without zeroing, a pooled stack would keep those pages after the guest's end.
         config.max_wasm_stack(*stack_bytes).async_stack_size(stack_bytes + HOST_STACK_BYTES).async_stack_zeroing(true);
         // The default depends on the features that an embedder's build enables. `docs/guests/README.md` has the reasons for this one.

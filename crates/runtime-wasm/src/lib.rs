@@ -4,6 +4,7 @@
 //! `wasi:http/incoming-handler` (0.2) gets an instance a request, and a `wasi:http/handler` (0.3) reuses instances. A component with both
 //! exports runs `run` once and serves if it succeeded. So a service can check its configuration and fail at its start.
 //! A handler of 0.3 needs a `run` of 0.3 for that. A component that exports only other functions is a library, and takes calls (`library.rs`).
+//! An application is several services in one container (`application.rs`).
 //!
 //! The runtime decides nothing. Restarts, back-off, pull policy and phases are the agent's. And no guest ever reaches
 //! the operating system's network, a file outside of its pod's volumes, or a thread that is not a guest thread.
@@ -31,12 +32,14 @@ mod virtual_core;
 mod wakes;
 
 mod allowed_hosts;
+mod application;
 mod binary;
 mod compiler;
 mod ending;
 mod engine;
 mod interface;
 mod linker;
+mod membership;
 mod missing;
 mod offers;
 mod program;
@@ -78,6 +81,8 @@ mod tools;
 
 use coracle_sandbox::{absent, invocation, open_files, volume};
 
+pub use application::{Application, ApplicationFormat, ApplicationSource, Component, Route, Router, SocketUse};
+pub use builtin::key_value::Error as WasiKeyValueError;
 pub use callee::LibraryContainer;
 pub use calls::error::{CallError, CallErrorKind};
 pub use calls::exports::Signature;

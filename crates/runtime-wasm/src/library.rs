@@ -1,11 +1,14 @@
 //! Runs the calls of a library: a component that only exports functions.
 //!
-//! A call waits for one of the container's slots, and takes an idle instance or a new one. One task times the call and another runs the
-//! guest. So the timeout also holds while a host function blocks the guest's thread.
+//! A call waits for one of the container's slots, and takes an idle instance or a new one. One task times the call, and after the first
+//! slice another runs the guest. So the timeout also holds while a host function blocks the guest's thread.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use coracle_api::calls::{self, CallSettings, InstanceReuse};
@@ -26,7 +29,7 @@ use crate::panics::{self, Panicked};
 use crate::permits::{Instances, Permit};
 use crate::program::{Code, Linked};
 use crate::shared::Shared;
-use crate::slices::Sliced;
+use crate::slices::{self, Sliced};
 use crate::{account, exit};
 
 /// The most calls that one container runs at a time.
@@ -88,6 +91,8 @@ struct Live {
     first: u64,
     held: u64,
     used_at: Instant,
+    /// An instance asks for its directories only once, but each later call may block on a file.
+    has_files: bool,
     _permit: Permit,
 }
 
@@ -326,7 +331,13 @@ async fn run(
     timeout: Duration,
 ) -> wasmtime::Result<(Option<Live>, Output)> {
     let guest = panics::caught(enter(Arc::clone(shared), Arc::clone(container), start, job));
-    let guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
+    let mut guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
+    // Most calls end in their first slice, and so need no timer. Only a function of the host program can block that slice.
+    if !container.account.may_block
+        && let Poll::Ready(ended) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
+    {
+        return ended;
+    }
     let mut task = Running(shared.services.spawn(guest));
     tokio::select! {
         biased;
@@ -350,13 +361,16 @@ async fn enter(
         Start::New(permit) => Box::pin(instantiate(&shared, &container, settings, permit)).await?,
     };
     let Some(Job(closure)) = job else { return Ok((Some(live), Box::new(()))) };
+    if live.has_files {
+        slices::has_files().await;
+    }
     let mut store = Arc::clone(&live.store).lock_owned().await;
     refuel(&mut store, settings.fuel)?;
     let ended = closure(CallStore(store), live.instance).await;
     let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else { return Ok((None, ended?)) };
     // If this exhausts the container's fuel, the next call finds out.
     let _ = charge_fuel(store.as_context_mut());
-    live.held = store.data().memory.0.held();
+    (live.held, live.has_files) = (store.data().memory.0.held(), slices::may_block());
     Ok((Some(live), ended?))
 }
 
@@ -378,5 +392,14 @@ async fn instantiate(
     charge_fuel(store.as_context_mut())?;
     let first = store.data().memory.0.held();
     let store = Arc::new(tokio::sync::Mutex::new(store));
-    Ok(Live { store, instance, code, first, held: first, used_at: Instant::now(), _permit: permit })
+    Ok(Live {
+        store,
+        instance,
+        code,
+        first,
+        held: first,
+        used_at: Instant::now(),
+        has_files: slices::may_block(),
+        _permit: permit,
+    })
 }

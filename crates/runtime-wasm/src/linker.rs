@@ -4,13 +4,17 @@
 //! No guest may reach such a socket. Also, each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
 
 use wasmtime::Engine;
-use wasmtime::component::{HasData, Linker, ResourceTable};
+use wasmtime::component::{Accessor, HasData, Linker, Resource, ResourceTable};
 use wasmtime_wasi::cli::{WasiCli, WasiCliView as _};
 use wasmtime_wasi::clocks::{WasiClocks, WasiClocksView as _};
 use wasmtime_wasi::filesystem::{WasiFilesystem, WasiFilesystemView as _};
 use wasmtime_wasi::random::{WasiRandom, WasiRandomView as _};
 use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsView};
-use wasmtime_wasi::{WasiView as _, p1, p2, p3};
+use wasmtime_wasi::{TrappableError, WasiView as _, p1, p2, p3};
+use wasmtime_wasi_http::p3::bindings::http::client;
+use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
+use wasmtime_wasi_http::p3::{Request, Response};
+use wasmtime_wasi_http::{WasiHttp, WasiHttpCtxView, WasiHttpView as _};
 
 use crate::guest::Guest;
 use crate::interface::Interfaces;
@@ -89,5 +93,32 @@ fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     filesystem::add_wasi3_to_linker(linker)?;
     sockets::add_wasi3_to_linker(linker)?;
     surroundings::add_wasi3_to_linker(linker)?;
-    wasmtime_wasi_http::p3::add_to_linker(linker)
+    wasmtime_wasi_http::p3::add_to_linker(linker)?;
+    client::add_to_linker::<_, HasClient>(linker.allow_shadowing(true), Guest::http)?;
+    linker.allow_shadowing(false);
+    Ok(())
+}
+
+/// wasmtime's HTTP client of WASI 0.3, but a component's request without a host reaches its router.
+struct HasClient;
+
+impl HasData for HasClient {
+    type Data<'a> = WasiHttpCtxView<'a>;
+}
+
+impl client::HostWithStore<Guest> for HasClient {
+    async fn send(
+        accessor: &Accessor<Guest, Self>,
+        request: Resource<Request>,
+    ) -> Result<Resource<Response>, TrappableError<ErrorCode>> {
+        accessor.with(|mut store| {
+            let guest = store.data_mut();
+            if guest.network.platform.hosts.component.is_some()
+                && let Ok(request) = guest.http().table.get_mut(&request)
+            {
+                request.authority.get_or_insert_with(|| http::uri::Authority::from_static(":80"));
+            }
+        });
+        WasiHttp::send(&accessor.with_getter::<WasiHttp>(Guest::http), request).await
+    }
 }

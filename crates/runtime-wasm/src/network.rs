@@ -37,13 +37,13 @@ type Binding = (Uid, Protocol, u16, Side);
 /// A `wasi:http` service, as the network uses it.
 pub(crate) trait HttpService: std::fmt::Debug + Send + Sync {
     /// Opens a connection to the service; `None` at its limit of connections.
-    fn connect(self: Arc<Self>) -> Option<ByteStream>;
+    fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream>;
 
     /// Serves a client on its own stream. At its limit of connections it gives the stream back.
-    fn take(self: Arc<Self>, client: ByteStream) -> Result<Serving, ByteStream>;
+    fn take(self: Arc<Self>, client: ByteStream, from: Option<SocketAddr>) -> Result<Serving, ByteStream>;
 
     /// Admits one request without a connection; `None` at its limit of connections.
-    fn responder(self: Arc<Self>) -> Option<Responder>;
+    fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder>;
 
     /// Ends all connections and instances.
     fn close(&self);
@@ -293,7 +293,7 @@ impl Network {
         // Under the lock, so that a closing listener knows all its connections.
         match (inner.bindings.get(&(pod.clone(), Protocol::Tcp, port, side)), network) {
             (Some(Holder::Service(service)), _) => {
-                let connected = Arc::clone(service).connect().ok_or_else(|| refused("too many connections"))?;
+                let connected = Arc::clone(service).connect(from).ok_or_else(|| refused("too many connections"))?;
                 Ok(Box::pin(ready(Ok(connected))))
             }
             (Some(Holder::Stream(arrivals)), Some(network)) => {
@@ -310,21 +310,21 @@ impl Network {
         &self,
         pod: &Uid,
         port: u16,
-        side: Side,
+        from: Option<SocketAddr>,
         client: ByteStream,
     ) -> Result<Serving, ByteStream> {
         // Under the lock, as above.
-        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, side)) {
-            Some(Holder::Service(service)) => Arc::clone(service).take(client),
+        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, Side::of(from))) {
+            Some(Holder::Service(service)) => Arc::clone(service).take(client, from),
             _ => Err(client),
         }
     }
 
     /// Admits one request to a `wasi:http` service; `None` for any other holder.
-    pub(crate) fn responder(&self, pod: &Uid, port: u16, side: Side) -> Option<Responder> {
+    pub(crate) fn responder(&self, pod: &Uid, port: u16, from: Option<SocketAddr>) -> Option<Responder> {
         // Under the lock, as above.
-        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, side)) {
-            Some(Holder::Service(service)) => Arc::clone(service).responder(),
+        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, Side::of(from))) {
+            Some(Holder::Service(service)) => Arc::clone(service).responder(from),
             _ => None,
         }
     }

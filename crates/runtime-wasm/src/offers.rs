@@ -105,9 +105,8 @@ const MODULES: &[&str] = &["wasi_snapshot_preview1"];
 
 /// Well-known interfaces of other hosts: a name prefix, and a description for the user.
 const FOREIGN: &[(&str, &str)] = &[
-    ("fermyon:spin/", "an interface of Spin, whose applications need Spin's own runtime"),
-    ("fermyon:", "an interface of Spin, whose applications need Spin's own runtime"),
-    ("spin:", "an interface of Spin, whose applications need Spin's own runtime"),
+    ("fermyon:", "an interface of Spin that only Spin's own runtime has"),
+    ("spin:", "an interface of Spin that only Spin's own runtime has"),
     ("wasmcloud:", "an interface of wasmCloud, whose components need a wasmCloud host"),
     ("wrpc:", "an interface of wasmCloud, whose components need a wasmCloud host"),
     ("fastly:", "an interface of Fastly Compute, whose services need Fastly's own runtime"),

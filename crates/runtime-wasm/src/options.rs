@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_base::Timestamp;
 use coracle_images::{BuiltinImages, Registries};
 
+use crate::application::ApplicationFormat;
 use crate::interface::Interface;
 use crate::memory::NodeMemory;
 
@@ -38,6 +39,9 @@ pub struct WasmOptions {
     /// Where images, compiled code and volumes are kept. `None`: images in memory, volumes in a temporary folder that
     /// goes with the runtime.
     pub state_dir: Option<PathBuf>,
+    /// Without a [`Self::state_dir`]: a folder of compiled code that runtimes and processes share. It must be private to this user;
+    /// otherwise the runtime warns and keeps no code.
+    pub code_cache: Option<PathBuf>,
     /// Where guests run. The threads below are those of [`Placement::Threads`].
     pub placement: Placement,
     /// Threads that services may keep busy, 1 or more, and as many for other guests. The default is one a core.
@@ -62,6 +66,8 @@ pub struct WasmOptions {
     pub builtin_names: Vec<String>,
     /// The interfaces of the host program.
     pub interfaces: Vec<Interface>,
+    /// The formats of the applications that it runs.
+    pub formats: Vec<Arc<dyn ApplicationFormat>>,
 }
 
 impl Default for WasmOptions {
@@ -69,6 +75,7 @@ impl Default for WasmOptions {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             state_dir: None,
+            code_cache: None,
             placement: Placement::Threads,
             guest_threads: cores,
             max_instances: 1_000,
@@ -81,6 +88,7 @@ impl Default for WasmOptions {
             builtin_images: None,
             builtin_names: Vec::new(),
             interfaces: Vec::new(),
+            formats: Vec::new(),
         }
     }
 }
@@ -89,6 +97,7 @@ impl fmt::Debug for WasmOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WasmOptions")
             .field("state_dir", &self.state_dir)
+            .field("code_cache", &self.code_cache)
             .field("placement", &self.placement)
             .field("guest_threads", &self.guest_threads)
             .field("max_instances", &self.max_instances)
@@ -100,6 +109,7 @@ impl fmt::Debug for WasmOptions {
             .field("builtin_images", &self.builtin_images.is_some())
             .field("builtin_names", &self.builtin_names)
             .field("interfaces", &self.interfaces)
+            .field("formats", &self.formats)
             .finish()
     }
 }

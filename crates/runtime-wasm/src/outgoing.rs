@@ -2,7 +2,7 @@
 
 mod client;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use coracle_api::outgoing::Transport;
 use http::uri::Scheme;
@@ -34,7 +34,22 @@ impl WasiHttpHooks for GuestNetwork {
     }
 }
 
-async fn send(net: GuestNetwork, request: Request<WasiBody>, options: RequestOptions) -> Sent {
+async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: RequestOptions) -> Sent {
+    if let Some(component) = &net.platform.hosts.component {
+        let (mut head, body) = request.into_parts();
+        let route = component.routing.router.outgoing(component.index, &mut head).map_err(|why| {
+            net.platform.log.line(&format!("coracle: {why}"));
+            Error::HttpRequestDenied
+        })?;
+        request = Request::from_parts(head, body);
+        if let Some(route) = route {
+            // The permit also bounds a component that calls itself without an end.
+            let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
+            let running = component.routing.running.get().and_then(Weak::upgrade).ok_or(Error::ConnectionRefused)?;
+            let response = client::within_timeouts(running.call(route, request), options, permit).await?;
+            return Ok((response, Box::new(std::future::ready(Ok(())))));
+        }
+    }
     let (to, is_tls) = client::destination(request.uri())
         .filter(|(to, _)| to.host.len() <= HOST_MAX)
         .ok_or(Error::HttpRequestUriInvalid)?;

@@ -10,13 +10,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, KeyValueAnswering, KeyValueCall, LogStream, RuntimeEvent, RuntimeHost, Sandbox,
+    ContainerId, ContainerSpec, KeyValueAnswering, KeyValueCall, KeyValueError, LogStream, RuntimeEvent, RuntimeHost,
+    Sandbox,
 };
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use crate::allowed_hosts::HostFilter;
 use crate::ending::Ending;
+use crate::membership::Membership;
 use crate::outgoing::HttpClient;
 use crate::stdio::{Log, Outputs};
 
@@ -49,20 +51,22 @@ impl fmt::Debug for Platform {
 }
 
 impl Platform {
-    /// For a new container. The error names a malformed annotation.
+    /// For a new container, or for one of its components with the container's `ending`. The error names a malformed annotation.
     pub(crate) fn new(
         host: &Arc<dyn RuntimeHost>,
         spec: &ContainerSpec,
         outputs: &Arc<Outputs>,
+        component: Option<(Membership, watch::Sender<Ending>)>,
     ) -> Result<Self, String> {
         let log = Log::new(Arc::clone(host), spec.id.clone(), LogStream::Stderr, Arc::clone(outputs));
+        let (component, ending) = component.unzip();
         Ok(Self {
             container: spec.id.clone(),
             host: Arc::clone(host),
-            hosts: HostFilter::new(spec, log.clone())?,
+            hosts: HostFilter::new(spec, component.map(Arc::new), log.clone())?,
             http: OnceLock::new(),
             log,
-            ending: watch::Sender::new(Ending::No),
+            ending: ending.unwrap_or_else(|| watch::Sender::new(Ending::No)),
             readiness: Mutex::new((true, None)),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
@@ -183,13 +187,24 @@ impl ContainerHandle {
         &self.0.metadata.annotations
     }
 
-    /// The container's environment in its order, with the values of ConfigMaps and Secrets.
+    /// The name of the calling component, if the container runs an application.
+    pub fn component(&self) -> Option<&str> {
+        self.0.platform.hosts.component.as_ref().map(|component| component.name.as_str())
+    }
+
+    /// The container's environment in its order, with the values of ConfigMaps and Secrets. A [component](Self::component) has only its variables.
     pub fn env(&self) -> &[(String, String)] {
         &self.0.env
     }
 
     /// Calls one of the pod's buckets, with the rights and bounds of `wasi:keyvalue`. The empty name means `default`.
+    ///
+    /// A [component](Self::component) reaches only the buckets that its application gives it.
     pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+        let name = if bucket.is_empty() { "default" } else { bucket };
+        if self.0.platform.hosts.component.as_ref().is_some_and(|component| !component.buckets.contains(name)) {
+            return Box::pin(std::future::ready(Err(KeyValueError::AccessDenied)));
+        }
         self.0.platform.host.key_value(self.pod_uid(), bucket, call)
     }
 

@@ -1,5 +1,7 @@
 //! The worker of one pod: takes the pod's commands in order and answers each.
 
+mod application;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,10 +18,12 @@ use crate::absent::absent_exit;
 use crate::account::{Account, PodAccount};
 use crate::container::{Container, Input, State};
 use crate::ending::Ending;
+use crate::guest::States;
 use crate::guest::environment::{Environment, Stdio};
 use crate::invocation::{arguments, environment, working_dir};
 use crate::library::Library;
 use crate::platform::{ContainerHandle, Platform};
+use crate::program::Program;
 use crate::shared::Shared;
 use crate::slices::Metering;
 use crate::stdio::Outputs;
@@ -160,32 +164,19 @@ impl PodWorker {
         spec.limits.fuel = spec.limits.fuel.or(calls.fuel.map(|_| u64::MAX));
         let mut account = Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing);
         let metering = if account.metered { Metering::On } else { shared.slicing.metering() };
+        if image.config.application.is_some() {
+            // Boxed, so that other containers have no room for it.
+            let container = Box::pin(self.application(sandbox, &spec, &image, account, metering)).await;
+            self.containers.insert(spec.id, Arc::new(container.map_err(ContainerError::Create)?));
+            return Ok(());
+        }
         spec.working_dir = working_dir(&spec, &image.config.working_dir);
         let (args, env) = (image_arguments(&spec, &image)?, environment(&spec, sandbox, &image.config.env));
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image =
             chosen_program(shared, image, &args[0], &working_dir, &env).await.map_err(ContainerError::Create)?;
-        let on_slow = || {
-            let message = shared.compiler.waiting_message(&spec.image, image.size);
-            shared.host.event(RuntimeEvent::Compiling { id: spec.id.clone(), message });
-        };
-        let program = shared
-            .compiler
-            .program(&image, metering, on_slow)
-            .await
-            .map_err(|error| ContainerError::Create(format!("image {:?}: {error}", spec.image)))?;
-        let interfaces = shared.compiler.interfaces();
-        let restricted: Vec<String> =
-            program.imports.iter().filter(|name| interfaces.is_restricted(name)).cloned().collect();
-        if !restricted.is_empty() {
-            shared.host.check_imports(&self.uid, &restricted).map_err(ContainerError::Create)?;
-        }
-        let code = program.code();
-        if !code.missing.is_empty() {
-            let message = missing::message(&spec.image, &code.missing);
-            self.tell(RuntimeEvent::MissingImports { id: spec.id.clone(), message });
-        }
-        account.may_block = program.imports.iter().any(|name| interfaces.may_block(name));
+        let program = self.program(&spec, &image, metering, &mut account).await.map_err(ContainerError::Create)?;
+        self.report_missing(&spec, &program.code().missing);
         let (dir, wanted) = (self.dir().map_err(ContainerError::Create)?, spec.clone());
         let (node_files, images) = (self.node_files.clone(), Arc::clone(&shared.images));
         let prepared = blocking(move || {
@@ -196,17 +187,10 @@ impl PodWorker {
         });
         let prepared = prepared.await.map_err(ContainerError::Create)?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
-        let platform = Arc::new(Platform::new(&shared.host, &spec, &outputs).map_err(ContainerError::Create)?);
+        let platform = Arc::new(Platform::new(&shared.host, &spec, &outputs, None).map_err(ContainerError::Create)?);
         let surroundings = Surroundings { args, env, working_dir, mounts: prepared.mounts };
         let handle = ContainerHandle::new(&platform, sandbox, &spec, &surroundings.env);
-        let (own, imports) = (Arc::clone(shared), program.imports.clone());
-        // The host's function may block.
-        let states = blocking(move || own.compiler.interfaces().states(&imports, handle));
-        let states = if interfaces.are_imported(&program.imports) {
-            Some(states.await.map_err(ContainerError::Create)?)
-        } else {
-            None
-        };
+        let states = self.states(&program, handle).await.map_err(ContainerError::Create)?;
         let library = program.exports.clone().map(|exports| Library::new(calls, exports, shared));
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),
@@ -228,6 +212,50 @@ impl PodWorker {
         );
         self.containers.insert(spec.id, Arc::new(container));
         Ok(())
+    }
+
+    /// Compiles a program of a container, and checks that the pod may import its interfaces.
+    async fn program(
+        &self,
+        spec: &ContainerSpec,
+        image: &Image,
+        metering: Metering,
+        account: &mut Account,
+    ) -> Result<Arc<Program>, String> {
+        let (compiler, interfaces) = (&self.shared.compiler, self.shared.compiler.interfaces());
+        let on_slow = || {
+            // A compilation takes no virtual time, and a seed must repeat its run whether or not the code was kept.
+            if self.shared.inline.is_none() {
+                let message = compiler.waiting_message(&spec.image, image.size);
+                self.tell(RuntimeEvent::Compiling { id: spec.id.clone(), message });
+            }
+        };
+        let program = compiler.program(image, metering, on_slow).await;
+        let program = program.map_err(|error| format!("image {:?}: {error}", spec.image))?;
+        let restricted: Vec<String> =
+            program.imports.iter().filter(|name| interfaces.is_restricted(name)).cloned().collect();
+        if !restricted.is_empty() {
+            self.shared.host.check_imports(&self.uid, &restricted)?;
+        }
+        account.may_block |= program.imports.iter().any(|name| interfaces.may_block(name));
+        Ok(program)
+    }
+
+    fn report_missing(&self, spec: &ContainerSpec, imports: &[String]) {
+        if !imports.is_empty() {
+            let message = missing::message(&spec.image, imports);
+            self.tell(RuntimeEvent::MissingImports { id: spec.id.clone(), message });
+        }
+    }
+
+    /// The states of the interfaces that a program imports.
+    async fn states(&self, program: &Program, handle: ContainerHandle) -> Result<Option<Arc<States>>, String> {
+        if !self.shared.compiler.interfaces().are_imported(&program.imports) {
+            return Ok(None);
+        }
+        let (shared, imports) = (Arc::clone(&self.shared), program.imports.clone());
+        // The host's function may block.
+        blocking(move || shared.compiler.interfaces().states(&imports, handle)).await.map(Some)
     }
 
     fn start_container(&self, id: ContainerId) {

@@ -384,16 +384,14 @@ impl Runtime for WasmRuntime {
 
     fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
         match spec {
-            StreamSpec::Port { pod, port, from } => {
-                self.shared.network.serve_client(pod, *port, Side::of(*from), client)
-            }
+            StreamSpec::Port { pod, port, from } => self.shared.network.serve_client(pod, *port, *from, client),
             StreamSpec::Datagrams { .. } => Err(client),
         }
     }
 
     fn responder(&self, spec: &StreamSpec) -> Option<Responder> {
         let StreamSpec::Port { pod, port, from } = spec else { return None };
-        self.shared.network.responder(pod, *port, Side::of(*from))
+        self.shared.network.responder(pod, *port, *from)
     }
 
     fn session(&self, spec: SessionSpec) -> Opening {

@@ -1,10 +1,12 @@
 //! Serves `wasi:http` components over HTTP/1.1 and HTTP/2 on the container's ports. Each request gets a new instance (0.2) or a
 //! reused one (0.3, `reuse.rs`).
 
+mod components;
 mod outcome;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -70,7 +72,9 @@ pub(crate) struct Service {
     container: Arc<Container>,
     /// The instances of a handler that are reused.
     pool: Pool,
-    instances: Instances,
+    /// The components of an application. They have no ports, and share this service's permits, phase and end.
+    components: Vec<Arc<Service>>,
+    instances: Arc<Instances>,
     /// A task is waiting for the permit of another instance.
     waits_for_permit: AtomicBool,
     phase: watch::Sender<Phase>,
@@ -90,18 +94,20 @@ impl std::fmt::Debug for Service {
 
 /// Serves until the container is asked to end.
 pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> Exit {
-    let service = Arc::new(Service {
+    let service = Service {
         shared: Arc::clone(shared),
         container: Arc::clone(container),
         pool: Pool::default(),
-        instances: Instances::new(&shared.instances),
+        components: Vec::new(),
+        instances: Arc::new(Instances::new(&shared.instances)),
         waits_for_permit: AtomicBool::new(false),
         phase: watch::Sender::new(Phase::Serving),
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
         streams: Arc::new(Semaphore::new(STREAMS_MAX)),
         outside: Mutex::default(),
         fatal: watch::Sender::new(None),
-    });
+    }
+    .with_components();
     let ports = if container.ports.is_empty() { vec![DEFAULT_PORT] } else { container.ports.clone() };
     let pod = &container.id().pod;
     match shared.network.serve(&*shared.host, pod, &ports, &service) {
@@ -130,13 +136,13 @@ impl Drop for Served {
 }
 
 impl HttpService for Service {
-    fn connect(self: Arc<Self>) -> Option<ByteStream> {
+    fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream> {
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         let exchanges = Arc::<Exchanges>::default();
         let (theirs, ours) = pipe::pair(&exchanges);
         let left = Arc::clone(&exchanges);
         let left = Aside::new(async move { left.left().await });
-        let connection = Arc::clone(&self).connection(ours, left, exchanges);
+        let connection = Arc::clone(&self).connection(ours, from, left, exchanges);
         self.shared.services.spawn(async move {
             drop(connection.await);
             drop(permit);
@@ -144,11 +150,11 @@ impl HttpService for Service {
         Some(theirs)
     }
 
-    fn take(self: Arc<Self>, client: ByteStream) -> Result<Serving, ByteStream> {
+    fn take(self: Arc<Self>, client: ByteStream, from: Option<SocketAddr>) -> Result<Serving, ByteStream> {
         let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else { return Err(client) };
         let line = Line::new(client);
         let broken = line.broken();
-        let connection = Arc::clone(&self).connection(line, broken, Arc::default());
+        let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
         let task = self.shared.services.spawn(async move {
             let drained = connection.await;
             drop(permit);
@@ -166,13 +172,13 @@ impl HttpService for Service {
     }
 
     /// The request counts as a connection, so the service waits for it when it ends.
-    fn responder(self: Arc<Self>) -> Option<Responder> {
+    fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder> {
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         Some(Box::new(move |request| {
             Box::pin(async move {
                 let is_head = request.method() == http::Method::HEAD;
                 let request = request.map(|body| Arc::<Exchanges>::default().request(Source::Caller(body)));
-                let response = Admitted::response(self.respond(request).await, is_head, Some(permit));
+                let response = Admitted::response(self.respond(request, from).await, is_head, Some(permit));
                 response.map(|body| Box::pin(body) as HttpBody)
             })
         }))
@@ -235,6 +241,7 @@ impl Service {
     async fn connection<S>(
         self: Arc<Self>,
         stream: S,
+        from: Option<SocketAddr>,
         mut left: impl Future<Output = ()> + Unpin,
         exchanges: Arc<Exchanges>,
     ) -> Option<(S, Bytes)>
@@ -245,7 +252,7 @@ impl Service {
             let (service, exchange) = (Arc::clone(&self), exchanges.begin(&request));
             let request = request.map(|body| exchanges.request(Source::Connection(body)));
             // Boxed, because only an `Unpin` connection gives its stream back.
-            Box::pin(async move { Ok::<_, Infallible>(exchange.response(service.respond(request).await)) })
+            Box::pin(async move { Ok::<_, Infallible>(exchange.response(service.respond(request, from).await)) })
         });
         let mut builder = http1::Builder::new();
         builder.half_close(true).timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
@@ -274,7 +281,7 @@ impl Service {
         }
         if ended.is_some_and(|ended| ended.is_err()) && read_buf.starts_with(http2::PREFACE) {
             // Boxed, so that other connections have no room for it.
-            Box::pin(self.http2_connection(read_buf, stream)).await;
+            Box::pin(self.http2_connection(read_buf, stream, from)).await;
         } else {
             let _ = stream.shutdown().await;
         }
@@ -282,7 +289,12 @@ impl Service {
     }
 
     /// Serves a connection in HTTP/2. When the service ends, `GOAWAY` sends the client's next requests to a new connection.
-    async fn http2_connection(self: &Arc<Self>, read: Bytes, stream: impl AsyncRead + AsyncWrite) {
+    async fn http2_connection(
+        self: &Arc<Self>,
+        read: Bytes,
+        stream: impl AsyncRead + AsyncWrite,
+        from: Option<SocketAddr>,
+    ) {
         let service = service_fn(|mut request: Request<Incoming>| {
             let service = Arc::clone(self);
             async move {
@@ -290,7 +302,7 @@ impl Service {
                 let permit = Arc::clone(&service.streams).try_acquire_owned().ok();
                 http2::join_cookies(request.headers_mut());
                 let response = match permit {
-                    Some(_) => service.respond(request.map(Asked::of_stream)).await,
+                    Some(_) => service.respond(request.map(Asked::of_stream), from).await,
                     None => plain(StatusCode::SERVICE_UNAVAILABLE, "the service has too many open requests\n"),
                 };
                 Ok::<_, Infallible>(Admitted::response(response, is_head, permit))
@@ -308,15 +320,22 @@ impl Service {
     }
 
     /// Answers one request.
-    async fn respond(self: &Arc<Self>, request: Request<Asked>) -> Response<WasiBody> {
+    async fn respond(self: &Arc<Self>, request: Request<Asked>, from: Option<SocketAddr>) -> Response<WasiBody> {
         if request.uri().authority().is_none() && !request.headers().contains_key(http::header::HOST) {
             return plain(StatusCode::BAD_REQUEST, "the request names no host\n");
         }
-        if matches!(self.container.program.code().handler(), Some(Handler::Wasi3(_))) {
+        if let Some(application) = &self.container.application {
+            // Boxed, so that the requests of other services have no room for it.
+            Box::pin(self.respond_by_route(application, request, from)).await
+        } else if self.reuses_instances() {
             self.respond_among_others(request).await
         } else {
-            self.respond_alone(request).await
+            self.respond_alone(request, None).await
         }
+    }
+
+    fn reuses_instances(&self) -> bool {
+        matches!(self.container.program.code().handler(), Some(Handler::Wasi3(_)))
     }
 
     /// Answers one request with an instance that answers others, too.
@@ -363,9 +382,10 @@ impl Service {
         });
     }
 
-    /// Answers one request with an instance of its own.
-    async fn respond_alone(self: &Arc<Self>, request: Request<Asked>) -> Response<WasiBody> {
-        let Some(permit) = self.instances.acquire().await else {
+    /// Answers one request with an instance of its own. Without a permit it waits for one.
+    async fn respond_alone(self: &Arc<Self>, request: Request<Asked>, permit: Option<Permit>) -> Response<WasiBody> {
+        let permit = if permit.is_some() { permit } else { self.instances.acquire().await };
+        let Some(permit) = permit else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down\n");
         };
         let (code, outcome) = (self.container.program.code(), Outcome::of(self, &request));

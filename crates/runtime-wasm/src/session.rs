@@ -129,7 +129,7 @@ fn exec(
     spec: &SessionSpec,
 ) -> Result<Session, OpenError> {
     let code = container.program.code();
-    let Some(entry) = code.entry().map_err(OpenError)? else {
+    let Some(entry) = code.entry().map_err(OpenError)?.filter(|_| container.application.is_none()) else {
         let why = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
         return Err(OpenError(format!("{why}. {OFFER}")));
     };

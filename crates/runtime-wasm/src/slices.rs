@@ -128,6 +128,11 @@ pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     Poll::Pending
 }
 
+/// Whether this thread's guest runs where it may block.
+pub(crate) fn may_block() -> bool {
+    SINCE.get().is_some() && HAS_FILES.get()
+}
+
 /// Runs before the first file access of this thread's component.
 ///
 /// Its calls block on the disk directly. Most need not wait, and a hand-over to another thread costs ten times the call. So from now on the

@@ -358,6 +358,13 @@ pub enum RuntimeEvent {
         /// A sentence for an Event, with the image and the imports.
         message: String,
     },
+    /// The runtime ignores a setting of a new container or of its image. The container starts without it.
+    SettingIgnored {
+        /// Which instance.
+        id: ContainerId,
+        /// A sentence for an Event, with the setting and the consequence.
+        message: String,
+    },
     /// A container was created, or why not.
     ContainerCreated {
         /// Which instance.

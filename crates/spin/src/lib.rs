@@ -1,9 +1,17 @@
-//! The key-value store and the configuration under the names that the SDKs of Spin and wasmCloud import.
+//! Spin's applications, and the key-value store and the configuration under the names that the SDKs of Spin and wasmCloud import.
 //!
 //! The interfaces are adapters on Coracle's public mechanism: they keep no data, and reach only the calling container's buckets and
-//! environment. The binary has them. A program that embeds Coracle gives each of [`interfaces`] to `ClusterBuilder::interface`.
+//! environment. The binary has all of this. A program that embeds Coracle gives each of [`interfaces`] to `ClusterBuilder::interface`,
+//! and [`Spin`] to `ClusterBuilder::application_format`. [`pack`] makes an image of a `spin.toml`.
 
+mod adapt;
+mod application;
 mod bucket;
+mod hosts;
+mod locked;
+mod manifest;
+mod router;
+mod settings;
 mod spin_key_value;
 mod variables;
 mod wasi_key_value;
@@ -11,7 +19,9 @@ mod wasi_key_value;
 use coracle_runtime_wasm::{Getter, Guest, Interface};
 use wasmtime::component::Linker;
 
+pub use application::Spin;
 use bucket::Budget;
+pub use manifest::{Packed, pack};
 
 /// The state of the interfaces that any engine supports.
 type Single = Budget<false>;

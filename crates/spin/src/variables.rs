@@ -1,6 +1,6 @@
-//! Spin's variables and the draft of `wasi:config`. Both read the container's environment.
+//! Spin's variables and the draft of `wasi:config`. Both read the container's environment, or a component's own variables.
 
-use coracle_runtime_wasm::{Getter, Guest};
+use coracle_runtime_wasm::{ContainerHandle, Getter, Guest};
 use wasmtime::component::{ComponentType, Linker, Lower};
 
 use crate::{Concurrent, Single};
@@ -10,7 +10,7 @@ pub(crate) const V3: &str = "spin:variables/variables@3.0.0";
 pub(crate) const WASI: &str = "wasi:config/store@0.2.0-draft-2024-09-27";
 
 /// The start of the names under which Spin and SpinKube put variables into the environment.
-const PREFIX: &str = "SPIN_VARIABLE_";
+pub(crate) const PREFIX: &str = "SPIN_VARIABLE_";
 
 type Environment = [(String, String)];
 
@@ -45,6 +45,15 @@ fn find(environment: &Environment, name: &str) -> Option<String> {
     last(name).or_else(|| last(&format!("{PREFIX}{}", name.to_ascii_uppercase())))
 }
 
+fn variable_of(container: &ContainerHandle, name: &str) -> Result<String, Error> {
+    variable(container.env(), name).map_err(|error| match (error, container.component()) {
+        (Error::Undefined(_), Some(component)) => {
+            Error::Undefined(format!("the component {component} has no variable {name}"))
+        }
+        (error, _) => error,
+    })
+}
+
 fn variable(environment: &Environment, name: &str) -> Result<String, Error> {
     let is_word = |word: &str| !word.is_empty() && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
     if !name.starts_with(|c: char| c.is_ascii_lowercase()) || !name.split('_').all(is_word) {
@@ -68,7 +77,7 @@ fn all(environment: &Environment) -> Vec<(String, String)> {
 
 pub(crate) fn link_single(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmtime::Result<()> {
     linker.instance(V2)?.func_wrap("get", move |mut guest, (name,): (String,)| {
-        Ok((variable(caller(guest.data_mut()).container.env(), &name),))
+        Ok((variable_of(caller(guest.data_mut()).container, &name),))
     })?;
     let mut config = linker.instance(WASI)?;
     config.func_wrap("get", move |mut guest, (name,): (String,)| {
@@ -81,7 +90,7 @@ pub(crate) fn link_single(linker: &mut Linker<Guest>, caller: Getter<Single>) ->
 
 pub(crate) fn link_concurrent(linker: &mut Linker<Guest>, caller: Getter<Concurrent>) -> wasmtime::Result<()> {
     linker.instance(V3)?.func_wrap_concurrent("get", move |accessor, (name,): (String,)| {
-        let value = accessor.with(|mut guest| variable(caller(guest.data_mut()).container.env(), &name));
+        let value = accessor.with(|mut guest| variable_of(caller(guest.data_mut()).container, &name));
         Box::pin(std::future::ready(Ok((value,))))
     })
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
-use coracle_runtime_wasm::{Getter, Guest};
+use coracle_runtime_wasm::{Getter, Guest, WasiKeyValueError as Error};
 use tokio::sync::OwnedSemaphorePermit;
 use wasmtime::StoreContextMut;
 use wasmtime::component::{ComponentType, Linker, Lower, Resource};
@@ -16,17 +16,6 @@ const BATCH: &str = "wasi:keyvalue/batch@0.2.0-draft2";
 pub(crate) const NAMES: [&str; 3] = [STORE, ATOMICS, BATCH];
 
 type Context<'a> = StoreContextMut<'a, Guest>;
-
-#[derive(ComponentType, Lower)]
-#[component(variant)]
-enum Error {
-    #[component(name = "no-such-store")]
-    NoSuchStore,
-    #[component(name = "access-denied")]
-    AccessDenied,
-    #[component(name = "other")]
-    Other(String),
-}
 
 #[derive(ComponentType, Lower)]
 #[component(variant)]
@@ -69,14 +58,6 @@ impl Cas {
     }
 }
 
-fn error(error: KeyValueError) -> Error {
-    match error {
-        KeyValueError::NoSuchStore => Error::NoSuchStore,
-        KeyValueError::AccessDenied => Error::AccessDenied,
-        KeyValueError::Other(why) => Error::Other(why),
-    }
-}
-
 async fn list_keys(bucket: Bucket, cursor: Option<String>) -> Outcome<KeyResponse> {
     let unknown = |_| KeyValueError::Other("the cursor is not one that list-keys gave".into());
     let after = cursor.map(|cursor| cursor.parse()).transpose().map_err(unknown)?;
@@ -102,17 +83,17 @@ async fn increment(bucket: Bucket, (key, delta): (String, i64)) -> Outcome<i64> 
 }
 
 pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmtime::Result<()> {
-    let mut store = Functions { instance: linker.instance(STORE)?, caller, error };
+    let mut store = Functions { instance: linker.instance(STORE)?, caller, error: Error::from };
     store.bucket("bucket")?;
     store.open("open")?;
     store.method("[method]bucket.list-keys", |pair| pair, list_keys)?;
 
-    let mut batch = Functions { instance: linker.instance(BATCH)?, caller, error };
+    let mut batch = Functions { instance: linker.instance(BATCH)?, caller, error: Error::from };
     batch.method("get-many", |pair| pair, read_many)?;
     batch.method("set-many", |pair| pair, write_many)?;
     batch.method("delete-many", |pair| pair, delete_many)?;
 
-    let mut atomics = Functions { instance: linker.instance(ATOMICS)?, caller, error };
+    let mut atomics = Functions { instance: linker.instance(ATOMICS)?, caller, error: Error::from };
     atomics.method("increment", |(bucket, key, delta)| (bucket, (key, delta)), increment)?;
     atomics.resource::<Cas>("cas")?;
     let atomics = &mut atomics.instance;
@@ -124,7 +105,7 @@ pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmti
                 let found = bucket.call(KeyValueCall::Get(vec![key.clone()])).await;
                 Ok((match found.and_then(|found| Cas::new(bucket, key, found)) {
                     Ok(cas) => Ok(caller(guest.data_mut()).table.push(cas)?),
-                    Err(why) => Err(error(why)),
+                    Err(why) => Err(Error::from(why)),
                 },))
             })
         },
@@ -138,7 +119,7 @@ pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmti
             Ok((match cas.swap(value).await {
                 Ok(None) => Ok(()),
                 Ok(Some(next)) => Err(CasError::Failed(caller(guest.data_mut()).table.push(next)?)),
-                Err(why) => Err(CasError::Store(error(why))),
+                Err(why) => Err(CasError::Store(why.into())),
             },))
         })
     })

@@ -1,8 +1,8 @@
 //! Why a PersistentVolumeClaim has no volume, or does not go away.
 
-use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
+use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::storage;
-use coracle_api::typed::{Event, PersistentVolumeClaim, StorageClass};
+use coracle_api::typed::{Event, Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 
 use crate::Sight;
 use crate::finding::Finding;
@@ -19,7 +19,8 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
         );
     }
     Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
-        "Bound" => Finding::healthy(format!("Claim {name} is bound to the volume {volume}.")),
+        "Bound" => out_of_reach(sight, claim)
+            .unwrap_or_else(|| Finding::healthy(format!("Claim {name} is bound to the volume {volume}."))),
         "Lost" => Finding::failing(format!("Claim {name} has lost its volume {volume}."))
             .advise("Restore the PersistentVolume, or create the claim anew."),
         _ if !volume.is_empty() && matches!(sight.object(PERSISTENT_VOLUMES, "", volume), Ok(None)) => {
@@ -28,6 +29,31 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
         }
         _ => pending(sight, claim),
     })
+}
+
+/// A local volume whose node is lost or removed.
+fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
+    let volume = sight.object(PERSISTENT_VOLUMES, "", claim.spec().volume_name()).ok()??;
+    let (name, node) = (claim.metadata().name(), PersistentVolume(&volume).local_node()?);
+    let (state, remedy) = match sight.object(NODES, "", node).ok()? {
+        None => (
+            "no longer in the cluster",
+            "Its data directory still has the files, in the folder volumes. Copy them from there.",
+        ),
+        Some(object) if sight.away(node).is_some() || Node(&object).ready().status() == "Unknown" => {
+            ("lost", "Start the member on that machine. Its files are then back.")
+        }
+        Some(_) => return None,
+    };
+    Some(
+        Finding::failing(format!("The only copy of claim {name} is on node {node}, which is {state}."))
+            .detail("Coracle does not replicate volumes.")
+            .advise(remedy)
+            .run(
+                "To go on without those files, delete the claim and its pod, and create the claim anew. A StatefulSet does the last step itself.",
+                format!("kubectl delete pvc/{}{} --wait=false", word(name), scope(claim.json())),
+            ),
+    )
 }
 
 fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {

@@ -1,8 +1,14 @@
 //! The members as one of them sees them: which ones answer, how many more may fail, and what changed.
 
+use std::time::Duration;
+
+use coracle_base::human_duration;
 use serde::{Deserialize, Serialize};
 
 use crate::value::counted;
+
+/// The difference between clocks, in seconds, from which it is worth a warning. Tokens tolerate a minute.
+const CLOCK_SKEW_MIN: u64 = 30;
 
 /// A member's current role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +35,17 @@ pub struct Member {
     pub role: Role,
     /// Whether it counts towards a majority.
     pub votes: bool,
+    /// Whether it joined as a worker, which never votes.
+    #[serde(default)]
+    pub is_worker: bool,
     /// `ADDRESS:PORT`
     pub address: Option<String>,
     /// Its version of Coracle, where it was asked and answered.
     pub version: Option<String>,
     /// When the observer lost it, in RFC 3339. `None` also for a member that was away before the observer started.
     pub away_since: Option<String>,
+    /// The seconds that its wall clock is ahead of the observer's, where it was asked and answered. Negative: it is behind.
+    pub clock_offset: Option<i64>,
 }
 
 /// All members.
@@ -46,6 +57,9 @@ pub struct Members {
     pub leader: Option<u64>,
     /// One sentence about the next loss.
     pub summary: String,
+    /// Sentences about wrong clocks, and about silent voters that another member could replace.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The members, by id.
     pub items: Vec<Member>,
 }
@@ -73,7 +87,8 @@ impl Members {
             member.role = Role::Follower;
         }
         let leader = items.iter().find(|member| member.role == Role::Leader).map(|member| member.id);
-        Self { own, leader, summary, items }
+        let warnings = wrong_clocks(&items).chain(leader.and_then(|_| wasted_vote(&items))).collect();
+        Self { own, leader, summary, warnings, items }
     }
 
     /// Replaces this list with a newer one, and returns one line for each change.
@@ -99,11 +114,38 @@ impl Members {
         if newer.summary != self.summary {
             news.push(newer.summary.clone());
         }
+        news.extend(newer.warnings.iter().filter(|warning| !self.warnings.contains(warning)).cloned());
         let leader = newer.items.iter().find(|member| member.role == Role::Leader && Some(member.id) != self.leader);
         news.extend(leader.map(|leader| format!("Member {} leads now.", leader.name)));
         *self = newer;
         news
     }
+}
+
+/// Names each clock that differs from the median. Of two clocks, either may be the wrong one.
+fn wrong_clocks(members: &[Member]) -> impl Iterator<Item = String> {
+    let mut clocks: Vec<(i64, &str)> =
+        members.iter().filter_map(|member| Some((member.clock_offset?, &*member.name))).collect();
+    clocks.sort_unstable();
+    let (median, reference) = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
+    clocks.retain(|(offset, _)| offset.abs_diff(median) >= CLOCK_SKEW_MIN);
+    clocks.into_iter().map(move |(offset, name)| {
+        let amount = human_duration(Duration::from_secs(offset.abs_diff(median)));
+        let way = if offset > median { "ahead of" } else { "behind" };
+        format!(
+            "The clock of {name} is {amount} {way} that of {reference}. Correct it: tokens and schedules depend on it."
+        )
+    })
+}
+
+/// A machine that has lost its data directory joins as a new member, and its old self keeps the vote.
+fn wasted_vote(members: &[Member]) -> Option<String> {
+    let Member { id, name, .. } = members.iter().find(|member| member.votes && member.role == Role::Away)?;
+    let heir = &members.iter().find(|member| member.role == Role::Learner && !member.is_worker)?.name;
+    Some(format!(
+        "Member {name} is silent and keeps its vote, while {heir} has none. \
+         If {name} or its data is gone for good, pass the vote on: coracle members remove {id}"
+    ))
 }
 
 #[cfg(test)]
@@ -119,7 +161,9 @@ mod tests {
             votes: id <= voters,
             address: None,
             version: None,
+            is_worker: false,
             away_since: None,
+            clock_offset: None,
         };
         Members::new(1, (1..).zip(["desk", "laptop", "kitchen"]).zip(roles).map(member).collect())
     }
@@ -156,5 +200,27 @@ mod tests {
     fn the_short_list_of_a_restarting_member_is_no_news() {
         let mut known = members(3, &[Follower, Follower, Leader]);
         assert!(known.update(members(1, &[Follower])).is_empty());
+    }
+
+    #[test]
+    fn the_clock_that_differs_from_the_others_is_named() {
+        let warnings = |offsets: [i64; 3]| {
+            let items = members(3, &[Leader, Follower, Follower]).items.into_iter().zip(offsets);
+            let timed = items.map(|(member, offset)| Member { clock_offset: Some(offset), ..member });
+            Members::new(1, timed.collect()).warnings.join(" ")
+        };
+        assert_eq!(warnings([0, 2, -3]), "");
+        assert!(warnings([0, 1, 4 * 3600 + 1]).starts_with("The clock of kitchen is 4h ahead of that of laptop."));
+        assert!(warnings([0, 300, 301]).starts_with("The clock of desk is 5m behind that of laptop."));
+    }
+
+    #[test]
+    fn a_silent_voter_beside_a_member_that_could_vote_is_told_with_the_remedy() {
+        let mut items = members(3, &[Leader, Follower, Away]).items;
+        assert_eq!(Members::new(1, items.clone()).warnings, [""; 0]);
+        items.push(Member { id: 4, name: "kitchen-4".into(), role: Learner, votes: false, ..items[0].clone() });
+        assert!(Members::new(1, items.clone()).warnings[0].ends_with("coracle members remove 3"));
+        items[3].is_worker = true;
+        assert_eq!(Members::new(1, items).warnings, [""; 0]);
     }
 }

@@ -45,7 +45,8 @@ pub(crate) fn find(sight: &Sight<'_>, pod: Pod<'_>) -> Finding {
     let (status, node) = (pod.status(), pod.spec().node_name());
     let has_ended = pod.is_terminal();
     if !has_ended && let Some(finding) = without_node(sight, node) {
-        return finding;
+        // No other node can take over a pod with a local volume.
+        return without_claim(sight, pod, &[]).unwrap_or(finding);
     }
     let events = sight.events(pod.json());
     if pod.metadata().deletion_timestamp().is_some() {

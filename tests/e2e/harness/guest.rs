@@ -20,6 +20,28 @@ pub(crate) fn sockets_program() -> &'static [u8] {
     })
 }
 
+/// A program of `tests/guests/programs`.
+pub(crate) fn test_guest(name: &str) -> Vec<u8> {
+    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--locked", "--release", "--bin", name, "--target", "wasm32-wasip2"]);
+    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/guests")).env("CARGO_TARGET_DIR", target);
+    let built = cargo.env_remove("CARGO_ENCODED_RUSTFLAGS").output().expect("cargo runs");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    std::fs::read(format!("{target}/wasm32-wasip2/release/{name}.wasm")).expect("it is built")
+}
+
+/// The service of `crates/runtime-wasm/tests/programs/wasi3`, in the folder where that crate's tests build it.
+pub(crate) fn wasi3_service() -> Vec<u8> {
+    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml");
+    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/wasi3");
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--quiet", "--locked", "--release", "--examples", "--target", "wasm32-wasip2"]);
+    cargo.args(["--manifest-path", manifest, "--target-dir", target]).env_remove("CARGO_ENCODED_RUSTFLAGS");
+    assert!(cargo.status().expect("cargo runs").success(), "the guest does not build");
+    std::fs::read(format!("{target}/wasm32-wasip2/release/examples/service.wasm")).expect("it is there")
+}
+
 /// A command, step by step.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guest {

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
 use super::{Docker, Ran, eventually, program};
@@ -14,6 +15,11 @@ pub(crate) const USER: &str = "me";
 pub(crate) const PASSWORD: &str = "secret";
 const AUTH: &str = "bWU6c2VjcmV0";
 const HTPASSWD: &str = "me:$2b$05$d64Jq0U1WkrWLBGe42dSZemmk7ttkR.ZTaiBCG7kz06FWBmaXFiL.\n";
+
+/// The digest of a layer or a file.
+pub(crate) fn digest(bytes: &[u8]) -> String {
+    format!("sha256:{:x}", Sha256::digest(bytes))
+}
 
 /// A running registry, stopped with the value.
 pub(crate) struct Registry {
@@ -83,6 +89,36 @@ impl Registry {
         command.args(["image", "push", &format!("{}/{name}", self.host), "pushed"]);
         command.env_remove("DOCKER_CONFIG").current_dir(&home);
         super::finish(command)
+    }
+
+    /// Pushes an artifact with these layers, each with its media type, to an open registry. It needs curl.
+    #[track_caller]
+    pub(crate) fn push_layers(&self, repository: &str, layers: &[(&str, &[u8])]) {
+        let put = |url: &str, media_type: &str, bytes: &[u8]| {
+            fs::write(self.directory.path().join("sent"), bytes).expect("a file is written");
+            self.curl(&["-XPUT", "-H", &format!("content-type: {media_type}"), "--data-binary", "@sent", url]);
+        };
+        let base = format!("http://{}/v2/{repository}", self.host);
+        let blob = |(media_type, bytes): &(&str, &[u8])| {
+            let place = self.curl(&["-XPOST", "-w", "%header{location}", &format!("{base}/blobs/uploads/")]);
+            put(&format!("{place}&digest={}", digest(bytes)), "application/octet-stream", bytes);
+            serde_json::json!({"mediaType": media_type, "digest": digest(bytes), "size": bytes.len()})
+        };
+        let config = blob(&("application/vnd.oci.image.config.v1+json", b"{}"));
+        let layers: Vec<_> = layers.iter().map(blob).collect();
+        let manifest = serde_json::json!({"schemaVersion": 2, "config": config, "layers": layers});
+        put(
+            &format!("{base}/manifests/v1"),
+            "application/vnd.oci.image.manifest.v1+json",
+            manifest.to_string().as_bytes(),
+        );
+    }
+
+    #[track_caller]
+    fn curl(&self, arguments: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--fail-with-body", "--noproxy", "*"]).args(arguments).current_dir(self.directory.path());
+        super::finish(curl).ok()
     }
 
     /// `docker push` of an image that the Engine has by another name, as the registry's user. The Engine forgets the new name.

@@ -41,7 +41,7 @@ pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
 
 /// PATCH.
 pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
-    let kind = patch::kind_of(context.request)?;
+    let kind = patch::kind_for(context)?;
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == patch::Kind::Apply)?;
     let old = &current(context)?;
     let before = scale_of(&value_of(context, old), context.custom);

@@ -16,7 +16,7 @@ use crate::callout::{Asked, Callout, Purpose};
 use crate::context::Context;
 use crate::managed_fields::track_unstored;
 use crate::request::options::WriteOptions;
-use crate::service_account::{Bound, ISSUER};
+use crate::service_account::Bound;
 use crate::step::Step;
 use crate::verb::create::metadata_of;
 use crate::verb::get::existing;
@@ -49,10 +49,12 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let bound = bound(context, &spec["boundObjectRef"])?;
     let bound: Vec<Bound<'_>> = bound.iter().map(|(kind, object)| (*kind, &**object)).collect();
     let of_pod = bound.iter().any(|(kind, _)| *kind == "pod");
-    let extended = of_pod && seconds == SECONDS_EXTENDED.0 && audiences == [ISSUER];
+    let issuer = context.options.issuer.as_str();
+    let extended = of_pod && seconds == SECONDS_EXTENDED.0 && audiences == [issuer];
     let (valid, warn_after) = if extended { (SECONDS_EXTENDED.1, Some(seconds)) } else { (seconds, None) };
     let now = context.now.wall;
-    let claims = service_account::claims(account, &bound, &audiences, (now, valid, warn_after), &context.rng.uuid());
+    let claims =
+        service_account::claims(account, &bound, (issuer, &audiences), (now, valid, warn_after), &context.rng.uuid());
     let ends = now + Duration::from_secs(seconds.unsigned_abs());
     request["status"] = json!({ "token": "", "expirationTimestamp": ends.rfc3339() });
     if options.dry_run {
@@ -82,7 +84,7 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
         spec["boundObjectRef"] = Value::Null;
     }
     if spec["audiences"].as_array().is_none_or(Vec::is_empty) {
-        spec["audiences"] = json!([ISSUER]);
+        spec["audiences"] = json!([context.options.issuer]);
     }
     let causes = wrong(spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT));
     if causes.is_empty() { Ok(()) } else { Err(Status::invalid(GROUP, KIND, "", causes)) }

@@ -63,7 +63,7 @@ pub(crate) fn propose(
     let namespace_key = if assumes_namespace { None } else { check_namespace_is_there(context, &value)? };
     let stated_version = states_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
-    context.strategy.default(&mut value);
+    change.default(context.strategy, &mut value);
     if !assumes_namespace && waits_for_account(context, &value) {
         return Ok(Step::WaitFor(Revision(context.view.revision().0 + 1)));
     }
@@ -109,6 +109,7 @@ pub(crate) fn propose(
 /// Controllers do not wait: they retry, and their waiting requests could delay the one that makes the account.
 fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
     context.resource.group_resource == coracle_api::resources::PODS
+        && context.options.components.service_account_admission
         && !context.waited
         && !context.request.user.name.starts_with("system:controller:")
         && coracle_kinds::builtin::lacks_default_account(context.view, value)

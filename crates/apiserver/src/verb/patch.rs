@@ -48,15 +48,19 @@ pub(crate) fn kind_of(request: &Request) -> Result<Kind, Status> {
     })
 }
 
+/// The same for the request's resource: a custom one takes no strategic merge patch, on any subresource.
+pub(crate) fn kind_for(context: &Context<'_>) -> Result<Kind, Status> {
+    match kind_of(context.request) {
+        Ok(Kind::Strategic) | Err(_) if context.custom.is_some() => Err(decode::unknown_format(
+            "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml",
+        )),
+        kind => kind,
+    }
+}
+
 /// Changes the object that the path names, or its status.
 pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
-    let kind = match kind_of(context.request) {
-        Ok(Kind::Strategic) | Err(_) if context.custom.is_some() => {
-            let accepted = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
-            return Err(decode::unknown_format(accepted));
-        }
-        kind => kind?,
-    };
+    let kind = kind_for(context)?;
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == Kind::Apply)?;
     if kind == Kind::Apply {
         return super::apply::apply(context, &options);

@@ -70,7 +70,7 @@ pub(crate) fn propose_from(
     take_over(context, &mut value, &before, old)?;
     crate::bounds::admit(context, &value, Some(&before))?;
     let strategy = context.strategy;
-    strategy.default(&mut value);
+    change.default(strategy, &mut value);
     managed_fields::track(context, &mut value, Some(&before), options, change)?;
     // A Scale was admitted as a Scale.
     if shape == Shape::Object && admission::mutate(context, &mut value, Some(&before))? {

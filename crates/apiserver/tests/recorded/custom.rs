@@ -417,3 +417,38 @@ fn openapi_v2_shows_a_kind_that_keeps_unknown_fields_as_a_bare_object() {
     let expected = yaml("{type: object, x-kubernetes-group-version-kind: [{group: ex.io, version: v1, kind: Foo}]}");
     assert_eq!(Server::defining(&[open]).get("/openapi/v2")["definitions"]["io.ex.v1.Foo"], expected);
 }
+
+#[test]
+fn an_apply_is_refused_for_a_null_that_a_create_drops() {
+    let mut server = Server::defining(&[version(
+        "properties: {volumes: {type: array, items: {type: string}}, mode: {type: string, default: safe}, note: {type: string, nullable: true}}",
+    )]);
+    assert_eq!(server.try_foo("{volumes: null}"), ACCEPTED);
+    // The first round would create the object, and the second would change it.
+    for _ in 0..2 {
+        let refusal = r#"spec.volumes: Invalid value: "null": spec.volumes in body must be of type array: "null""#;
+        assert_eq!(causes(server.apply_foo("helm", "{volumes: null}")), [refusal]);
+        assert_eq!(
+            server.apply_foo("helm", "{mode: null, note: null}").value()["spec"],
+            yaml("{mode: safe, note: null}")
+        );
+    }
+}
+
+#[test]
+fn an_enum_refuses_null_even_where_it_lists_null() {
+    let mut server =
+        Server::defining(&[version("properties: {x: {type: string, nullable: true, enum: [A, B, null]}}")]);
+    assert_eq!(server.try_foo("{x: A}"), ACCEPTED);
+    assert_eq!(server.try_foo("{x: null}"), [r#"spec.x: Unsupported value: null: supported values: "A", "B", "null""#]);
+}
+
+#[test]
+fn the_scale_of_a_custom_object_takes_no_strategic_merge_patch() {
+    let mut scaled = version("properties: {size: {type: integer}}");
+    scaled["subresources"]["scale"] = yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
+    let mut server = Server::defining(&[scaled]);
+    server.ok(Method::Post, FOOS, foo("a", "{size: 1}"));
+    let patch = request(Method::Patch, &format!("{FOO}/scale")).content_type("application/strategic-merge-patch+json");
+    assert_eq!(server.response(patch.json(yaml("{spec: {replicas: 3}}"))).status, 415);
+}

@@ -2,9 +2,9 @@
 
 use std::cmp::Ordering;
 
-use coracle_api::Quantity as Amount;
 use semver::Version;
 
+use super::quantity::Amount;
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
 use crate::value::Val::{self, Bool, Double, Int, Quantity, Semver, Str};
 
@@ -13,12 +13,12 @@ functions! { m;
         [Str(text)] => Quantity(m.keep(text.parse::<Amount>().map_err(|error| fault!(m, "{error}"))?)?),
     }
     "isQuantity", "(string) bool", Parse { [Str(text)] => Bool(text.parse::<Amount>().is_ok()) }
-    "sign", "(Quantity) int; Quantity.() int", Unit { [Quantity(amount)] => Int(amount.nanos().signum() as i64) }
-    "isInteger", "Quantity.() bool", Unit { [Quantity(amount)] => Bool(integer(*amount).is_some()) }
+    "sign", "(Quantity) int; Quantity.() int", Unit { [Quantity(amount)] => Int(amount.value.nanos().signum() as i64) }
+    "isInteger", "Quantity.() bool", Unit { [Quantity(amount)] => Bool(amount.integer().is_some()) }
     "asInteger", "Quantity.() int", Unit {
-        [Quantity(amount)] => Int(integer(*amount).ok_or(Fault::Failed("cannot convert value to integer"))?),
+        [Quantity(amount)] => Int(amount.integer().ok_or(Fault::Failed("cannot convert value to integer"))?),
     }
-    "asApproximateFloat", "Quantity.() double", Unit { [Quantity(amount)] => Double(amount.nanos() as f64 / 1e9) }
+    "asApproximateFloat", "Quantity.() double", Unit { [Quantity(amount)] => Double(amount.approximate()) }
     "add", "T: Quantity int: Quantity.(T) Quantity", Unit { [Quantity(a), b] => Quantity(m.keep(a.plus(amount(b)?))?) }
     "sub", "T: Quantity int: Quantity.(T) Quantity", Unit { [Quantity(a), b] => Quantity(m.keep(a.minus(amount(b)?))?) }
 
@@ -39,13 +39,6 @@ functions! { m;
     "patch", "Semver.() int", Unit { [Semver(text)] => Int(version(m, text)?.patch as i64) }
 }
 
-/// The parser caps an amount at the largest integer, so that value stands for all larger amounts.
-fn integer(amount: Amount) -> Option<i64> {
-    const NANO: i128 = 1_000_000_000;
-    let units = amount.nanos() / NANO;
-    (amount.nanos() % NANO == 0 && units.abs() < i64::MAX.into()).then_some(units as i64)
-}
-
 fn amount(value: Val<'_>) -> Outcome<'_, Amount> {
     match value {
         Quantity(amount) => Ok(*amount),
@@ -56,7 +49,7 @@ fn amount(value: Val<'_>) -> Outcome<'_, Amount> {
 
 fn compare<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>) -> Outcome<'a, Ordering> {
     match (a, b) {
-        (Quantity(a), Quantity(b)) => Ok(a.cmp(b)),
+        (Quantity(a), Quantity(b)) => Ok(a.value.cmp(&b.value)),
         (Semver(a), Semver(b)) => order_of_versions(m, a, b),
         _ => Err(NO_OVERLOAD),
     }

@@ -1,7 +1,5 @@
 //! The named formats: `format.dns1123Label().validate(name)`.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use coracle_api::name::{self, NameRule, Prefix};
 
 use super::{time, url};
@@ -19,9 +17,9 @@ const FORMATS: [(&str, Validator); 13] = [
     ("dns1123SubdomainPrefix", |text| NameRule::Subdomain.check(text, Prefix::Yes)),
     ("dns1035LabelPrefix", |text| NameRule::Dns1035Label.check(text, Prefix::Yes)),
     ("labelValue", name::label_value),
-    ("uri", |text| url::parse(text).err().into_iter().collect()),
+    ("uri", |text| url::check(text).err().into_iter().collect()),
     ("uuid", |text| unless(is_uuid(text), "does not match the UUID format")),
-    ("byte", |text| unless(STANDARD.decode(text).is_ok(), "invalid base64")),
+    ("byte", |text| unless(is_base64(text), "invalid base64")),
     ("date", |text| unless(time::date(text).is_some(), "invalid date")),
     ("datetime", |text| unless(time::timestamp(&text.to_ascii_uppercase()).is_some(), "invalid datetime")),
 ];
@@ -43,6 +41,25 @@ pub(crate) fn named(name: &str) -> Option<&'static str> {
 
 fn unless(is_valid: bool, problem: &str) -> Vec<String> {
     if is_valid { Vec::new() } else { vec![problem.to_owned()] }
+}
+
+/// Whether a text has the format `byte`: padded base64 that is not empty. Its unused bits may have any value.
+pub fn is_base64(text: &str) -> bool {
+    let digits = text.trim_end_matches('=');
+    !digits.is_empty()
+        && text.len().is_multiple_of(4)
+        && text.len() - digits.len() <= 2
+        && digits.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'))
+}
+
+/// Whether a text has the format `uri`: an absolute URL or an absolute path.
+pub fn is_uri(text: &str) -> bool {
+    url::check(text).is_ok()
+}
+
+/// Whether a text has the format `duration`: Go's notation, or any text with a number before a unit of time.
+pub fn is_duration(text: &str) -> bool {
+    time::schema_duration(text).is_some()
 }
 
 /// The dashes are optional.

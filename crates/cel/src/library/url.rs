@@ -27,11 +27,11 @@ pub(crate) struct Url<'a> {
 functions! { m;
     "url", "(string) URL", Copy {
         [Str(text)] => {
-            let url = parse(text).map_err(|error| fault!(m, "URL parse error during conversion from string: {error}"))?;
+            let url = check(text).and_then(|()| parse(text, true)).map_err(|error| fault!(m, "URL parse error during conversion from string: {error}"))?;
             Val::Url(m.keep(Url { scheme: m.keep_str(&url.scheme.to_ascii_lowercase())?, ..url })?)
         },
     }
-    "isURL", "(string) bool", Unit { [Str(text)] => m.work(text.len() / 4).map(|()| Bool(parse(text).is_ok()))? }
+    "isURL", "(string) bool", Unit { [Str(text)] => m.work(text.len() / 4).map(|()| Bool(check(text).is_ok()))? }
     "getScheme", "URL.() string", Unit { [Val::Url(url)] => Str(url.scheme) }
     "getHost", "URL.() string", Unit { [Val::Url(url)] => Str(url.host) }
     "getHostname", "URL.() string", Unit { [Val::Url(url)] => Str(split_port(url.host).0.trim_matches(['[', ']'])) }
@@ -40,15 +40,21 @@ functions! { m;
     "getQuery", "URL.() map(string, list(string))", Unit { [Val::Url(url)] => query(m, url.query)? }
 }
 
-pub(super) fn parse(text: &str) -> Result<Url<'_>, String> {
-    parts(text).map_err(|reason| format!("parse {text:?}: {reason}"))
+/// Checks a text as Go's `ParseRequestURI` does, which knows no fragment.
+pub(crate) fn check(text: &str) -> Result<(), String> {
+    parse(text, false).map(drop)
+}
+
+/// `is_link` reads the text as Go's `Parse` does: `#` begins a fragment, and `//` a host even without a scheme.
+fn parse(text: &str, is_link: bool) -> Result<Url<'_>, String> {
+    parts(text, is_link).map_err(|reason| format!("parse {text:?}: {reason}"))
 }
 
 fn is_among(c: char, others: &str) -> bool {
     c.is_ascii_alphanumeric() || others.contains(c)
 }
 
-fn parts(text: &str) -> Result<Url<'_>, String> {
+fn parts(text: &str, is_link: bool) -> Result<Url<'_>, String> {
     if text.contains(|c: char| c.is_ascii_control()) {
         return Err("net/url: invalid control character in URL".into());
     }
@@ -59,9 +65,9 @@ fn parts(text: &str) -> Result<Url<'_>, String> {
         _ if text.starts_with('/') || text == "*" => ("", text),
         _ => return Err(if text.is_empty() { "empty url" } else { "invalid URI for request" }.into()),
     };
-    let rest = after_scheme.split('#').next().unwrap_or_default();
+    let rest = after_scheme.split_once('#').filter(|_| is_link).map_or(after_scheme, |(rest, _)| rest);
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (authority, path) = match rest.strip_prefix("//") {
+    let (authority, path) = match rest.strip_prefix("//").filter(|_| is_link || !scheme.is_empty()) {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
         None => ("", if rest.starts_with('/') || scheme.is_empty() { rest } else { "" }),
     };

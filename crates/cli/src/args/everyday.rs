@@ -59,13 +59,13 @@ pub(crate) struct Call {
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// A .wasm or .wat file, or the name of an image
+    /// A .wasm or .wat file, the spin.toml of a built application, or the name of an image
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
     /// The arguments of the program
     #[arg(last = true)]
     pub(crate) arguments: Vec<String>,
-    /// The name of the Deployment and the Service; by default that of the file or image
+    /// The name of the Deployment and the Service; by default that of the file, application or image
     #[arg(long)]
     pub(crate) name: Option<String>,
     /// The TCP port that the program listens on

@@ -24,6 +24,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         }
         ImageCommand::Push { name, file, registries } => {
             let registries = registries.as_deref().map(coracle::Registries::read).transpose()?.unwrap_or_default();
+            anyhow::ensure!(packed(&file)?.is_none(), "push a Spin application with `spin registry push`");
             let digest = coracle::program::push_image(&name, &read(&file)?, &registries).await?;
             say(&format!("image {name} pushed ({digest})"));
             Ok(())
@@ -89,7 +90,17 @@ pub(super) async fn remove(connection: &Connection, name: &str) -> Result<()> {
     connection.json(Method::DELETE, &path, "application/json", &serde_json::Value::Null).await.map(drop)
 }
 
+/// The image of a Spin manifest; `None` for any other file.
+pub(super) fn packed(file: &Path) -> Result<Option<coracle_spin::Packed>> {
+    let packed = file.extension().is_some_and(|end| end == "toml").then(|| coracle_spin::pack(file));
+    packed.transpose().map_err(|why| anyhow::anyhow!("cannot use {}: {why}", file.display()))
+}
+
+/// The bytes to import for a file.
 pub(super) fn read(file: &Path) -> Result<Vec<u8>> {
+    if let Some(packed) = packed(file)? {
+        return Ok(packed.archive);
+    }
     std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 

@@ -45,6 +45,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         guest_stack: join.guest_stack,
         pressure: join.pressure,
         members: 1,
+        allow_faults: false,
         fake_nodes: 0,
         node_grace: None,
         pod_toleration: None,

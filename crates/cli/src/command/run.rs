@@ -46,9 +46,11 @@ const FAILING_MAX: Duration = Duration::from_secs(15);
 const WAITING_MAX: Duration = Duration::from_mins(10);
 
 pub(crate) async fn run(run: Run) -> Result<()> {
-    let file =
-        Some(Path::new(&run.source)).filter(|path| path.extension().is_some_and(|end| end == "wasm" || end == "wat"));
-    let name = run.name.clone().unwrap_or_else(|| name_of(&run.source));
+    let is_file = |path: &&Path| path.extension().is_some_and(|end| end == "wasm" || end == "wat" || end == "toml");
+    let file = Some(Path::new(&run.source)).filter(is_file);
+    let application = file.map(image::packed).transpose()?.flatten();
+    let name = run.name.clone().unwrap_or_else(|| name_of(application.as_ref().map_or(&run.source, |one| &one.name)));
+    application.into_iter().flat_map(|one| one.ignored).for_each(|sentence| note(&sentence));
     if !dns_1035_label(&name).is_empty() {
         bail!("{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes");
     }

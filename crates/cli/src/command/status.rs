@@ -78,7 +78,8 @@ fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<
     });
     let lines = columns(&rows.collect::<Vec<_>>()).into_iter().zip(&members.items);
     let lines = lines.map(|(line, member)| if member.role == Role::Away { paint(Tone::Bad, &line) } else { line });
-    lines.chain([members.summary.clone()]).collect()
+    let warnings = members.warnings.iter().map(|warning| paint(Tone::Warning, warning));
+    lines.chain([members.summary.clone()]).chain(warnings).collect()
 }
 
 fn tally_lines(tally: &Tally) -> Vec<String> {

@@ -164,6 +164,7 @@ async fn start(
     }
     builder = builder.feature_level(up.feature_level);
     builder = coracle_spin::interfaces().into_iter().fold(builder, coracle::ClusterBuilder::interface);
+    builder = builder.application_format(coracle_spin::Spin);
     if let Some(name) = &up.name {
         builder = builder.name(name);
     }
@@ -237,6 +238,9 @@ async fn start(
     }
     if let Some(options) = audit(&up.audit)? {
         builder = builder.audit(options);
+    }
+    if up.allow_faults {
+        builder = builder.allow_faults();
     }
     if let Some(file) = &up.registries {
         builder = builder.registries(coracle::Registries::read(file)?);

@@ -133,3 +133,25 @@ fn custom_metrics_are_read_for_pods_and_for_an_object() {
         paths.map(|rest| format!("/apis/custom.metrics.k8s.io/v1beta1/namespaces/default/{rest}"))
     );
 }
+
+#[test]
+fn an_autoscaler_stops_while_another_one_selects_one_of_its_pods() {
+    let mut case = Case::new(json!([queue()]), at_once());
+    let spec =
+        json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "canary"}, "maxReplicas": 9});
+    case.world.apply_line("deployment/canary replicas=1");
+    case.world.apply_line(&format!("hpa/canary spec={spec}"));
+    let round = |case: &mut Case, load: u32| {
+        let view = case.world.view();
+        let (pods, refusals) = (&crate::PodIndex::of(&view), &crate::Refusals::default());
+        case.controller.reconcile(Context { view: &view, pods, now: case.world.now, refusals }, &key_of("hpa/canary"));
+        case.round(&[json!([{"value": load}])])
+    };
+    assert_eq!(round(&mut case, 5), 5);
+    let selector = json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["canary", "web"]}]});
+    case.world.apply_line(&format!("deployment/canary spec.selector={selector}"));
+    assert_eq!(round(&mut case, 6), 5);
+    assert!(case.world.conditions("hpa/web").contains("ScalingActive=False AmbiguousSelector"));
+    case.world.remove("hpa/canary");
+    assert_eq!(round(&mut case, 6), 6);
+}

@@ -87,3 +87,29 @@ fn a_run_that_the_status_does_not_show_is_found_by_its_job() {
     assert_eq!(h.world.log.matches("create Job").count(), 1);
     assert_eq!(h.status("cronjob/c", "lastScheduleTime"), "2026-11-22T11:00:00Z");
 }
+
+#[test]
+fn a_run_by_a_clock_that_was_days_ahead_does_not_stop_the_schedule() {
+    let mut h = hourly("");
+    let right = h.world.now.wall;
+    for wall in [right + Duration::from_hours(72 + 5), right] {
+        h.world.now.wall = wall;
+        let (view, now) = (h.world.view(), h.world.now);
+        h.manager.clock_jumped(&view, now);
+        pass(&mut h, 1);
+    }
+    pass(&mut h, 120);
+    assert_eq!(runs(&h), "11 12 15");
+    assert!(h.world.log.contains("ClockSkew"));
+}
+
+#[test]
+fn a_running_job_that_a_user_deletes_is_reported_missing_and_a_replaced_one_is_not() {
+    let mut h = hourly("spec.concurrencyPolicy=Replace");
+    pass(&mut h, 120);
+    assert!(!h.world.log.contains("MissingJob"), "{}", h.world.log);
+    let job = h.world.names(&JOBS).pop().unwrap();
+    h.world.remove(&format!("job/{job}"));
+    h.change("");
+    assert_eq!(h.world.log.matches("MissingJob").count(), 1, "{}", h.world.log);
+}

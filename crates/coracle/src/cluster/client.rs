@@ -7,6 +7,8 @@ use coracle_api::UserInfo;
 use coracle_engine::unavailable;
 use coracle_raft::MemberId;
 
+use super::servers::Servers;
+use super::spin::SpinDetector;
 use super::{Cluster, ClusterMember, ClusterResult};
 use crate::http::{Trusted, body, respond};
 
@@ -32,23 +34,49 @@ impl Cluster {
     }
 
     fn client_of(&self, member: Option<MemberId>) -> kube::Client {
-        let (servers, spin) = (Arc::clone(&self.servers), Arc::clone(&self.spin));
-        let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-            let (servers, spin) = (Arc::clone(&servers), Arc::clone(&spin));
-            Box::pin(async move {
-                spin.note(|| {
-                    let query = crate::http::query(request.uri().query().unwrap_or_default());
-                    super::spin::name(request.method().as_str(), request.uri().path(), &query)
-                });
-                let mut request = request.map(axum::body::Body::new);
-                request.extensions_mut().insert(Trusted(UserInfo::admin("admin")));
-                Ok::<_, Infallible>(match servers.connect(member).await {
-                    Ok(server) => respond(server, request).await,
-                    Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
-                })
-            })
+        let connector = self.connector();
+        let service = tower::service_fn(move |request| {
+            let connector = connector.clone();
+            Box::pin(async move { Ok::<_, Infallible>(connector.send(member, "admin", request).await) })
         });
         kube::Client::new(service, "default")
+    }
+
+    pub(crate) fn connector(&self) -> Connector {
+        Connector { servers: Arc::clone(&self.servers), spin: Arc::clone(&self.spin) }
+    }
+}
+
+/// The way of a client in this process to the members.
+#[derive(Clone, Debug)]
+pub(crate) struct Connector {
+    servers: Arc<Servers>,
+    spin: Arc<SpinDetector>,
+}
+
+impl Connector {
+    /// Sends an administrator's request to one member, or to any.
+    pub(crate) async fn send(
+        &self,
+        member: Option<MemberId>,
+        user: &str,
+        request: http::Request<kube::client::Body>,
+    ) -> http::Response<axum::body::Body> {
+        self.spin.note(|| {
+            let query = crate::http::query(request.uri().query().unwrap_or_default());
+            super::spin::name(request.method().as_str(), request.uri().path(), &query)
+        });
+        let mut request = request.map(axum::body::Body::new);
+        request.extensions_mut().insert(Trusted(UserInfo::admin(user)));
+        match self.servers.connect(member).await {
+            Ok(server) => respond(server, request).await,
+            Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
+        }
+    }
+
+    /// The newest view of the member that answers.
+    pub(crate) fn view(&self) -> coracle_store::View {
+        self.servers.best().replica.view()
     }
 }
 

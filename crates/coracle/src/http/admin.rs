@@ -131,6 +131,11 @@ pub(super) async fn serve(
             let body = body.read(server, USER_BYTES_MAX).await?;
             snapshot(server, &user, &body).await
         }
+        ("/coracle/v1/faults", method) => {
+            check_is_master(&user, "a fault reaches the requests of every user")?;
+            let body = body.read(server, USER_BYTES_MAX).await?;
+            Ok(json_response(&super::faults::serve(server.faults.as_deref(), &server.replica.view(), method, &body)?))
+        }
         ("/coracle/v1/shutdown", &Method::POST) => {
             tracing::info!(user = user.name, "asked to stop");
             stop_soon(server);

@@ -1,17 +1,18 @@
 //! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated connections.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use futures_util::FutureExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
-use tower::ServiceExt as _;
 
 use super::connections::{Connections, Reserved};
 use super::request_body::WINDOW_BYTES;
@@ -57,7 +58,7 @@ pub(crate) struct Doors {
 }
 
 /// Accepts connections until the cluster stops.
-pub(crate) async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors, router: axum::Router) {
+pub(crate) async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors) {
     #[cfg(unix)]
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     #[cfg(not(unix))]
@@ -81,10 +82,10 @@ pub(crate) async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors:
             tracing::debug!(%from, "too many connections are open");
             continue;
         };
-        let (doors, router, server) = (doors.clone(), router.clone(), Arc::clone(&server));
+        let (doors, server) = (doors.clone(), Arc::clone(&server));
         tokio::spawn(async move {
             tokio::select! {
-                () = connection(&server, doors, (stream, from), counted.reserved.clone(), router) => {}
+                () = connection(&server, doors, (stream, from), counted.reserved.clone()) => {}
                 () = counted.displaced() => {}
             }
         });
@@ -104,11 +105,10 @@ async fn shake_hands(doors: Doors, stream: TcpStream) -> std::io::Result<(TlsStr
 }
 
 async fn connection(
-    server: &HttpServer,
+    server: &Arc<HttpServer>,
     doors: Doors,
     (stream, from): (TcpStream, SocketAddr),
     reserved: Option<Arc<Reserved>>,
-    router: axum::Router,
 ) {
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new().with_time(SILENCE).with_interval(ASK_EVERY);
@@ -132,6 +132,7 @@ async fn connection(
     });
     let (movement, stall) = (Arc::new(Movement::default()), server.access.requests.limits().stall);
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
+    let own = Arc::clone(server);
     let service = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(outside.clone());
@@ -141,7 +142,10 @@ async fn connection(
         if let Some(reserved) = &reserved {
             request.extensions_mut().insert(Arc::clone(reserved));
         }
-        router.clone().oneshot(request)
+        let (is_head, answer) = (request.method() == http::Method::HEAD, super::respond(Arc::clone(&own), request));
+        // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a body for HEAD.
+        Box::pin(answer)
+            .map(move |response| Ok::<_, Infallible>(if is_head { response.map(|_| Body::empty()) } else { response }))
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder

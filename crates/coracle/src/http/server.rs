@@ -2,15 +2,21 @@
 
 use std::sync::Arc;
 
-use coracle_api::Status;
+use coracle_api::{Method, Request, Status, UserInfo};
+use coracle_apiserver::RequestInfo;
 use coracle_disk::{BackupPieces, BackupSource};
+use coracle_engine::Answer;
 use coracle_network::services::OpenPorts;
+use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::dashboard::Sessions;
-use super::fair::PriorityLevels;
+use super::fair::{PriorityLevels, Turn};
+use super::faults::{Behind, Interception, Tested, refusal};
 use crate::api_server::ApiServer;
 use crate::audit::AuditLog;
+use crate::fault::injector::{Exchange, Injector, Outcome, Recorded};
+use crate::fault::{Effect, Fault, Subject};
 use crate::images::Images;
 use crate::inbox::Message;
 use crate::join::Gate;
@@ -20,6 +26,9 @@ use crate::metrics::Metrics;
 use crate::replica::{Replica, stopping};
 use crate::supervisor::Supervisor;
 use crate::tls::Authority;
+
+/// The annotation that causes a conflict.
+const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
 
 /// Sessions, admission and limits for clients and joining machines.
 #[derive(Debug)]
@@ -48,6 +57,8 @@ pub(crate) struct HttpServer {
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
     pub(crate) metrics: Arc<Metrics>,
+    /// The faults of all clients, where administrators may inject them.
+    pub(crate) faults: Option<Arc<Injector>>,
     /// The ports that the members of this process hold for Services.
     pub(crate) open_ports: Arc<OpenPorts>,
 }
@@ -60,7 +71,7 @@ impl HttpServer {
     }
 
     /// Makes a join token as [`crate::join::create`] does, if another machine can join.
-    pub(crate) async fn join_token(&self, asked: &serde_json::Value) -> Result<serde_json::Value, Status> {
+    pub(crate) async fn join_token(&self, asked: &Value) -> Result<Value, Status> {
         if self.access.gate.is_none() {
             let message = "no other machine can join this cluster: it is in memory, or its members share a process";
             return Err(Status::bad_request(message));
@@ -79,5 +90,104 @@ impl HttpServer {
             tokio::task::spawn_blocking(move || crate::backup::save(&source, &view, place, now, passphrase.as_deref()));
         let saved = saved.await.map_err(|error| Status::internal(format!("the backup was not made: {error}")))?;
         saved.map_err(|error| Status::bad_request(error.to_string()))
+    }
+}
+
+impl Interception {
+    /// Counts a request, and waits for its delay. `None`: no injector applies, or the request names no resource.
+    pub(super) async fn begin(
+        server: &HttpServer,
+        extensions: &http::Extensions,
+        request: &Request,
+    ) -> Option<Box<Self>> {
+        let of_server = || Some(Tested { injector: server.faults.clone()?, controller: None });
+        let tested = extensions.get::<Tested>().cloned().or_else(of_server)?;
+        let info = RequestInfo::of(&server.replica.view().registry(), request)?;
+        let slash = if info.subresource.is_empty() { "" } else { "/" };
+        let subject = Subject {
+            user: request.user.name.clone(),
+            user_agent: request.user_agent.clone().unwrap_or_default(),
+            verb: info.verb,
+            resource: format!("{}{slash}{}", info.key.resource, info.subresource),
+            namespace: info.key.namespace.to_string(),
+            name: info.key.name.to_string(),
+            is_conditional: info.is_conditional,
+        };
+        let accepts_stale = matches!(info.verb, "list" | "watch") && request.param("resourceVersion") == Some("0");
+        let exchange = Exchange { subject: subject.clone(), accepts_stale, ..Exchange::default() };
+        let (place, fault) = tested.injector.arrive(exchange, tested.controller.is_some());
+        if let Some(fault) = fault.as_ref().filter(|fault| fault.effect() == Effect::Delay) {
+            tested.injector.wait(fault.duration()).await;
+        }
+        Some(Box::new(Self { tested, info, subject, accepts_stale, place, fault }))
+    }
+
+    /// Answers the request. `None`: the client gets no answer.
+    pub(super) async fn answer(
+        &self,
+        server: &HttpServer,
+        request: Request,
+        turn: Option<&mut Turn>,
+    ) -> Option<Answer> {
+        let (injector, effect) = (&self.tested.injector, self.fault.as_ref().map(Fault::effect));
+        if effect == Some(Effect::Conflict) {
+            self.change_object(server, &request).await;
+        }
+        let revision = || server.replica.view().object(&self.info.key).map(|object| object.revision());
+        let (before, is_dry_run) = (revision(), request.param("dryRun").is_some());
+        let older = self.accepts_stale.then(|| injector.older_view(&self.subject)).flatten();
+        let answer = match (&self.fault, older) {
+            (Some(fault), _) if fault.effect() == Effect::Error => Answer::Response(refusal(fault.code()).into()),
+            (_, Some(view)) => {
+                injector.record(Recorded::Note(format!("`{}` gets the older state", self.subject)));
+                server.api.answer_from(&Behind(view), request, None, turn).await
+            }
+            _ => server.api.answer(request, turn).await,
+        };
+        let mut outcome = Outcome { code: Some(200), ..Outcome::default() };
+        if let Answer::Response(response) = &answer {
+            outcome.code = Some(response.status);
+            outcome.message = response.failure().map(|status| status.message).unwrap_or_default();
+            if self.subject.is_write() && response.is_success() && !is_dry_run {
+                if self.subject.verb == "create" && self.info.subresource.is_empty() {
+                    outcome.created = response.value()["metadata"]["name"].as_str().map(str::to_owned);
+                }
+                let is_generated = outcome.created.as_ref().is_some_and(|name| *name != self.subject.name);
+                outcome.has_changed = is_generated || self.subject.verb == "deletecollection" || revision() != before;
+            }
+        }
+        let answer = match effect {
+            Some(Effect::ErrorAfterWrite) => {
+                let status = Status::failure(500, None, "etcdserver: request timed out");
+                (outcome.code, outcome.message) = (Some(status.code), status.message.clone());
+                Some(Answer::Response(status.into()))
+            }
+            Some(Effect::LostAnswer | Effect::Crash) => {
+                outcome.code = None;
+                None
+            }
+            _ => Some(answer),
+        };
+        injector.answered(self.place, outcome);
+        if let (Some(Effect::Crash), Some(controller)) = (effect, &self.tested.controller) {
+            controller.cancel();
+        }
+        answer
+    }
+
+    /// A conflict without a change would be a lie: a client may rely on the event that follows each real one.
+    async fn change_object(&self, server: &HttpServer, request: &Request) {
+        // A client without the right to write must not cause writes.
+        if super::check_head(server, request).await.is_err() {
+            return;
+        }
+        for value in [json!("injected"), Value::Null] {
+            let patch = Request::new(Method::Patch, &self.info.path, UserInfo::admin("coracle-faults"));
+            let patch = patch.json(json!({"metadata": {"annotations": {CONFLICT_ANNOTATION: value}}}));
+            if let Some(status) = server.api.respond(patch.content_type("application/merge-patch+json")).await.failure()
+            {
+                tracing::warn!(why = status.message, "the change that causes a conflict is refused");
+            }
+        }
     }
 }

@@ -16,6 +16,7 @@ use http::{HeaderMap, HeaderValue, Response};
 use tokio::sync::watch::Receiver;
 
 use super::fair::StreamPermit;
+use super::faults::Interception;
 use crate::http::HttpServer;
 
 struct State {
@@ -32,9 +33,10 @@ pub(super) fn respond(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     permit: Option<Arc<StreamPermit>>,
+    faults: Option<Box<Interception>>,
 ) -> Response<Body> {
     let fields = watcher.headers();
-    let frames = frames(server, watcher, permit).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
+    let frames = frames(server, watcher, permit, faults).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
     let mut response = Response::new(Body::from_stream(frames));
     let headers = response.headers_mut();
     for (name, value) in fields {
@@ -52,6 +54,7 @@ pub(super) fn tell(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     permit: Option<Arc<StreamPermit>>,
+    faults: Option<Box<Interception>>,
     mut websocket: WebSocketUpgrade,
     headers: &HeaderMap,
 ) -> Result<Response<Body>, Status> {
@@ -66,7 +69,7 @@ pub(super) fn tell(
         Err(_) => return Err(Status::bad_request("unable to upgrade: a watch has one subprotocol at most")),
     }
     let stall = server.access.requests.limits().stall;
-    let messages = frames(server, watcher, permit).flat_map(|frames| {
+    let messages = frames(server, watcher, permit, faults).flat_map(|frames| {
         let texts = frames.into_iter().map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
         stream::iter(texts.map(Message::Text))
     });
@@ -78,6 +81,7 @@ fn frames(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     permit: Option<Arc<StreamPermit>>,
+    faults: Option<Box<Interception>>,
 ) -> impl Stream<Item = Vec<Bytes>> + Send + use<> {
     let state = State {
         server: Arc::clone(server),
@@ -86,10 +90,14 @@ fn frames(
         closed: false,
         _permit: permit,
     };
-    stream::unfold(state, |mut state| async move {
+    let frames = stream::unfold(state, |mut state| async move {
         let frames = next(&mut state).await?;
         Some((frames, state))
-    })
+    });
+    match faults {
+        Some(faults) => faults.frames(Arc::clone(&server.replica), frames).left_stream(),
+        None => frames.right_stream(),
+    }
 }
 
 /// The next frames; `None` at the end.
@@ -129,7 +137,7 @@ fn join(mut frames: Vec<Bytes>) -> Bytes {
 
 /// Waits until the watched resource changes, the watcher has something to do, or the server stops.
 async fn wait(state: &mut State, polled: Revision, wake_at: Option<Instant>) {
-    let clock = state.server.replica.clock;
+    let clock = &state.server.replica.clock;
     let timer = clock.wake_at(wake_at);
     tokio::select! {
         changed = state.views.wait_for(|view| state.watcher.last_change(view) != polled) => state.closed |= changed.is_err(),

@@ -440,7 +440,8 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
                 .status()
                 .await
                 .ok_or_else(|| (StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()))?;
-            Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into() }))
+            let wall = Some(server.replica.now().wall);
+            Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into(), wall }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
         (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),

@@ -3,19 +3,18 @@
 //! A certificate says an id; whether that id is a member, and has that key, the roster says.
 
 use std::fmt;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use coracle_disk::DataDirectory;
 use coracle_raft::MemberId;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, SanType};
 use rustls::CipherSuite;
-use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
-use rustls::sign::CertifiedKey;
+use rustls::server::{ClientHello, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::tls::{self, Authority, CERTIFICATE_DAYS, provider};
+use crate::tls::{self, Authority, provider};
 use crate::{Error, ErrorKind};
 
 /// The protocols of the two connections that a pair of members has.
@@ -23,15 +22,13 @@ pub(crate) const CONTROL: &[u8] = b"coracle-control/1";
 pub(crate) const BULK: &[u8] = b"coracle-bulk/1";
 /// Where members have their names.
 const DOMAIN: &str = "members.coracle.internal";
-/// Why locks are not poisoned.
-const UNBROKEN: &str = "nothing panics while it holds the lock";
+/// The days of a member's certificate. The roster revokes it, so an earlier end would only lock out a member whose clock is wrong.
+const DAYS: i64 = 200 * 365;
 
 /// A member's own credentials.
 pub(crate) struct Credentials {
     id: MemberId,
-    authority: Authority,
     key: KeyPair,
-    shown: Arc<Shown>,
     /// The configuration for inbound connections.
     pub(crate) server: Arc<rustls::ServerConfig>,
     control: Arc<rustls::ClientConfig>,
@@ -43,10 +40,6 @@ impl fmt::Debug for Credentials {
         f.debug_struct("Credentials").field("id", &self.id).finish_non_exhaustive()
     }
 }
-
-/// The certificate that is shown now.
-#[derive(Debug)]
-struct Shown(RwLock<Arc<CertifiedKey>>);
 
 /// A private key of a member, kept in its directory; PEM.
 pub(crate) fn member_key(directory: &DataDirectory) -> Result<KeyPair, Error> {
@@ -62,8 +55,8 @@ pub(crate) fn identity(key: &KeyPair) -> String {
 
 impl Credentials {
     /// The credentials of a member with this key, signed by the peers' authority.
-    pub(crate) fn new(id: MemberId, authority: Authority, key: KeyPair) -> Result<Self, Error> {
-        let shown = Arc::new(Shown(RwLock::new(Arc::new(sign(id, &authority, &key)?))));
+    pub(crate) fn new(id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
+        let shown = Arc::new(SingleCertAndKey::from(sign(id, authority, &key)?));
         let roots = authority.roots()?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
             .build()
@@ -72,31 +65,24 @@ impl Credentials {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| Error::tls(&e))?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::<Shown>::clone(&shown));
+            .with_cert_resolver(Arc::<SingleCertAndKey>::clone(&shown));
         server.alpn_protocols = vec![CONTROL.to_vec(), BULK.to_vec()];
         let client = |protocol: &[u8]| {
             let mut client = rustls::ClientConfig::builder_with_provider(fastest_first())
                 .with_protocol_versions(&[&rustls::version::TLS13])
                 .map_err(|e| Error::tls(&e))?
                 .with_root_certificates(Arc::clone(&roots))
-                .with_client_cert_resolver(Arc::<Shown>::clone(&shown));
+                .with_client_cert_resolver(Arc::<SingleCertAndKey>::clone(&shown));
             client.alpn_protocols = vec![protocol.to_vec()];
             Ok::<_, Error>(Arc::new(client))
         };
         let (control, bulk) = (client(CONTROL)?, client(BULK)?);
-        Ok(Self { id, authority, key, shown, server: Arc::new(server), control, bulk })
+        Ok(Self { id, key, server: Arc::new(server), control, bulk })
     }
 
     /// This member's fingerprint in the member list.
     pub(crate) fn identity(&self) -> String {
         identity(&self.key)
-    }
-
-    /// Signs the certificate anew: new connections show it.
-    pub(crate) fn renew(&self) -> Result<(), Error> {
-        let new = Arc::new(sign(self.id, &self.authority, &self.key)?);
-        *self.shown.0.write().expect(UNBROKEN) = new;
-        Ok(())
     }
 
     /// For a connection to another member.
@@ -147,23 +133,7 @@ fn sign(id: MemberId, authority: &Authority, key: &KeyPair) -> Result<CertifiedK
     if id.0 == 0 {
         return Err(Error::new(ErrorKind::Certificate, "no member has the id 0"));
     }
-    authority.sign_own(key, params, CERTIFICATE_DAYS)
-}
-
-impl ResolvesServerCert for Shown {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.read().expect(UNBROKEN)))
-    }
-}
-
-impl ResolvesClientCert for Shown {
-    fn resolve(&self, _roots: &[&[u8]], _schemes: &[rustls::SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.read().expect(UNBROKEN)))
-    }
-
-    fn has_certs(&self) -> bool {
-        true
-    }
+    authority.sign_own(key, params, DAYS)
 }
 
 #[cfg(test)]
@@ -173,18 +143,23 @@ mod tests {
     #[tokio::test]
     async fn members_exchange_keys_by_x25519_in_one_round_trip() {
         let authority = Authority::generate("coracle-peer-ca").unwrap();
-        let member = Credentials::new(MemberId(7), authority, tls::new_key().unwrap()).unwrap();
+        let member = Credentials::new(MemberId(7), &authority, tls::new_key().unwrap()).unwrap();
         let agreed = tls::tests::handshake(member.client(BULK), server_name(member.id).unwrap(), member.server).await;
         assert_eq!(agreed, (rustls::NamedGroup::X25519, rustls::HandshakeKind::Full));
     }
 
     #[test]
-    fn a_members_certificate_says_its_id_and_keeps_its_identity_when_it_is_signed_anew() {
-        let authority = Authority::generate("coracle-peer-ca").unwrap();
-        let credentials = Credentials::new(MemberId(7), authority, tls::new_key().unwrap()).unwrap();
-        let shown = || peer_of(Some(&credentials.shown.0.read().unwrap().cert)).unwrap();
-        assert_eq!(shown(), (MemberId(7), credentials.identity()));
-        credentials.renew().unwrap();
-        assert_eq!(shown(), (MemberId(7), credentials.identity()));
+    fn a_members_certificate_says_its_id_and_key_and_passes_at_any_time_of_a_wrong_clock() {
+        use rustls::pki_types::UnixTime;
+
+        let (authority, key) = (Authority::generate("coracle-peer-ca").unwrap(), tls::new_key().unwrap());
+        let signed = sign(MemberId(7), &authority, &key).unwrap();
+        assert_eq!(peer_of(Some(&signed.cert)), Some((MemberId(7), identity(&key))));
+        let verifier = WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
+        let (verifier, now) = (verifier.build().unwrap(), UnixTime::now().as_secs());
+        for seconds in [60, now - 7_200, now + 400 * 86_400] {
+            let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+            verifier.verify_client_cert(&signed.cert[0], &[], time).unwrap();
+        }
     }
 }

@@ -634,7 +634,7 @@ mod tests {
     async fn member(id: u64, authority: &Authority) -> TestMember {
         let folder = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(folder.path(), None).unwrap();
-        let credentials = Credentials::new(MemberId(id), authority.clone(), new_key().unwrap()).unwrap();
+        let credentials = Credentials::new(MemberId(id), authority, new_key().unwrap()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let shutdown = CancellationToken::new();

@@ -14,7 +14,6 @@ use coracle_runtime_docker::{DockerOptions, DockerRuntime};
 #[cfg(target_os = "linux")]
 use coracle_runtime_docker::{HelperOptions, start_helper};
 
-use super::machine::machine_resolver;
 use super::range;
 use super::real_node::Making;
 use crate::api_server::ApiServer;
@@ -82,7 +81,6 @@ pub(super) fn beside_wasm(
         config.protected_paths.push(docker.state_dir().to_owned());
     }
     config.runtimes.insert(RuntimeKind::Container, RuntimeInfo::docker());
-    config.resolver = machine_resolver();
     config.processes_max = Some(PROCESSES_MAX);
     Ok(Arc::new(Runtimes::new(wasm, docker, known)))
 }

@@ -1,8 +1,6 @@
 //! Facts about the machine: its name, size, resolver and system. Nothing here decides anything.
 
 use std::fs;
-#[cfg(feature = "docker")]
-use std::net::IpAddr;
 use std::path::Path;
 
 use coracle_node::{Capacity, NodeConfig};
@@ -20,20 +18,26 @@ pub(super) fn machine_capacity() -> Capacity {
     Capacity { cpu_millis: cores * 1000, memory: memory.unwrap_or(4 << 30), pods: 110 }
 }
 
-/// The machine's own resolver.
-#[cfg(feature = "docker")]
+/// The machine's own resolver, as it is now.
 pub(super) fn machine_resolver() -> coracle_runtime::Resolver {
+    let read = |path| parse_resolver(&fs::read_to_string(path).unwrap_or_default());
+    let mut resolver = read("/etc/resolv.conf");
+    // Containers cannot reach systemd-resolved's own address, so they need the servers behind it.
+    if resolver.nameservers == ["127.0.0.53"] {
+        resolver.nameservers.extend(read("/run/systemd/resolve/resolv.conf").nameservers);
+    }
+    resolver
+}
+
+fn parse_resolver(text: &str) -> coracle_runtime::Resolver {
     let mut resolver = coracle_runtime::Resolver::default();
-    for line in fs::read_to_string("/etc/resolv.conf").unwrap_or_default().lines() {
+    for line in text.lines() {
         let mut words = line.split_whitespace();
         let (name, rest) = (words.next(), words.map(str::to_owned));
         match name {
-            // A pod cannot reach a resolver on the machine's loopback.
-            Some("nameserver") => {
-                let is_own = |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-                resolver.nameservers.extend(rest.filter(|server| !is_own(server)));
-            }
-            Some("search" | "domain") => resolver.searches = rest.collect(),
+            Some("nameserver") => resolver.nameservers.extend(rest.take(1)),
+            // systemd-resolved writes a single dot where there is no domain.
+            Some("search" | "domain") => resolver.searches = rest.filter(|domain| domain != ".").collect(),
             Some("options") => resolver.options.extend(rest),
             _ => {}
         }
@@ -56,6 +60,7 @@ pub(super) fn describe_machine(config: &mut NodeConfig, data_dir: Option<&Path>)
         config.kernel_version = version.trim().into();
     }
     let read = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
+    config.resolver = machine_resolver();
     config.machine_id = read("/etc/machine-id");
     config.boot_id = read("/proc/sys/kernel/random/boot_id");
 }

@@ -12,6 +12,9 @@ use crate::{ClusterClock, Error};
 /// Starts the loop of a member's nodes, and the node that runs pods where the member has one.
 pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), Error> {
     let options = &process.settings;
+    if !options.has_controllers() {
+        return Ok(());
+    }
     let sender = start_loop(process, member);
     let authority = process.identity.authority.clone();
     member.spawn("the signer of certificates", crate::signer::run(member.reconciler(), authority));
@@ -33,5 +36,6 @@ pub(crate) fn start_loop(process: &Process, member: &mut Member) -> mpsc::Unboun
     let (api, address) = (Arc::clone(&member.api), member.node_address.subscribe());
     let (nodes, sender) = NodeLoop::new(api, records, address, process.settings.scripts.clone());
     member.spawn_nodes(nodes);
+    member.nodes = Some(sender.clone());
     sender
 }

@@ -211,11 +211,14 @@ impl Making<'_> {
         let granted = |one: &Interface| {
             if options.are_interfaces_unrestricted { one.clone().unrestricted() } else { one.clone() }
         };
-        let offered = (registries, options.interfaces.iter().map(granted).collect());
-        let wasm =
-            images::start_wasm(self.folder, (pods, options.guest_stack), placement, memory, builtin, offered, host)?;
+        let offered = (registries, options.interfaces.iter().map(granted).collect(), options.formats.clone());
+        let folders = (self.folder, options.code_cache.folder());
+        let wasm = images::start_wasm(folders, (pods, options.guest_stack), placement, memory, builtin, offered, host)?;
         let labels = options.interfaces.iter().flat_map(Interface::names).filter_map(|name| interfaces::label(name));
         config.labels.extend(labels.map(|label| (label, "true".to_owned())));
+        if let Some(handlers) = config.runtimes.get_mut(&RuntimeKind::Wasm).and_then(|wasm| wasm.handlers.as_mut()) {
+            handlers.extend(options.formats.iter().map(|format| format.handler().to_owned()));
+        }
         let imports = wasm.builtin_imports().as_ref().and_then(interfaces::annotation);
         config.annotations.extend(imports.map(|imports| (interfaces::IMAGE_IMPORTS.to_owned(), imports)));
         self.process.images.set(&config.name, Arc::clone(&wasm), &options.images);

@@ -70,7 +70,13 @@ impl Meter {
     /// Sends measurements to the node until the member stops.
     pub(super) async fn run(self, news: mpsc::UnboundedSender<News>) {
         let measure = async {
+            let mut resolver = None;
             loop {
+                // A laptop gets other name servers and domains in each network.
+                let newest = super::machine::machine_resolver();
+                if resolver.replace(newest.clone()).as_ref() != Some(&newest) {
+                    let _ = news.send(News::agent(self.node.as_str(), coracle_node::Input::Resolver(newest)));
+                }
                 let (supplies, interval) = self.measure();
                 let _ = news.send(News::agent(self.node.as_str(), coracle_node::Input::Measured(supplies)));
                 tokio::time::sleep(interval).await;

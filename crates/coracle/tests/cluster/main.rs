@@ -13,6 +13,8 @@ mod damage;
 mod embedding;
 #[cfg(feature = "client")]
 mod failover;
+#[cfg(feature = "client")]
+mod faults;
 mod functions;
 mod half_open;
 #[cfg(feature = "wasm")]
@@ -26,6 +28,8 @@ mod members;
 mod outgoing;
 #[cfg(all(feature = "client", feature = "wasm"))]
 mod readme;
+#[cfg(feature = "client")]
+mod search;
 mod support;
 #[cfg(all(feature = "wasm", target_os = "linux"))]
 mod threads;

@@ -165,6 +165,31 @@ async fn members_elect_and_replace_their_leader_under_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soon() {
+    let cluster = three().clock(ClusterClock::Virtual).start().await.unwrap();
+    let idle_hour = async || {
+        // The paused clock advances once each time the runtime parks.
+        let parks = || tokio::runtime::Handle::current().metrics().worker_park_count(0);
+        let before = parks();
+        tokio::time::sleep(Duration::from_hours(1)).await;
+        assert!(parks() - before < 1_000, "the clock advanced {} times", parks() - before);
+    };
+    idle_hour().await;
+    let first = cluster.leader().unwrap();
+    cluster.member(first).kill();
+    at_last("another leads", Duration::from_millis(300), async || cluster.leader().filter(|id| *id != first)).await;
+    create_at_last(&cluster, follower(&cluster), "without-one").await;
+    idle_hour().await;
+    let (second, last) = (cluster.leader().unwrap(), follower(&cluster));
+    cluster.member(last).kill();
+    let has_stepped_down = async || (!cluster.member(second).is_leader()).then_some(());
+    at_last("the leader misses its majority", Duration::from_millis(1_300), has_stepped_down).await;
+    cluster.member(first).start().await.unwrap();
+    succeeded(&cluster.member(first).request(read("without-one")).await.unwrap());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_stopped_hands_the_lead_over_and_nobody_waits() {
     let cluster = three().clock(ClusterClock::Virtual).fake_nodes(1).start().await.unwrap();
     let leader = cluster.leader().unwrap();

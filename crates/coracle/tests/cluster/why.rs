@@ -231,6 +231,21 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     fails(&why(&cluster, "pod").await, &cause);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_volume_on_a_lost_node_is_explained_with_both_ways_out() {
+    let cluster = builder().nodes(0).fake_nodes(1).start().await.unwrap();
+    let source = "csi: {driver: local.coracle.dev, volumeHandle: web, volumeAttributes: {node: kitchen}}";
+    let volume = format!("spec: {{accessModes: [ReadWriteOnce], capacity: {{storage: 1Gi}}, {source}}}");
+    let claim = format!("spec: {{{CLAIM}, storageClassName: '', volumeName: web}}");
+    let user = pod("image: a", "nodeName: kitchen, volumes: [{name: v, persistentVolumeClaim: {claimName: web}}]");
+    plant(&cluster, &(object("PersistentVolume", &volume) + &object("PersistentVolumeClaim", &claim) + &user)).await;
+    for kind in ["pvc", "pod"] {
+        let explanation = why(&cluster, kind).await;
+        fails(&explanation, "The only copy of claim web is on node kitchen, which is no longer in the cluster.");
+        assert!(format!("{explanation:?}").contains("kubectl delete pvc/web"));
+    }
+}
+
 /// A Deployment that crashes since a change of its Secret.
 async fn after_a_wrong_password() -> Cluster {
     let cluster = with_guests().start().await.unwrap();

@@ -7,7 +7,7 @@ use std::path::Path;
 use oci_client::manifest::{OciDescriptor, OciImageIndex, OciManifest};
 use tempfile::NamedTempFile;
 
-use super::artifact::{self, Plan};
+use super::artifact::{self, Described, Plan};
 use super::unpack::Tree;
 use crate::digest::digest;
 use crate::files::{ImageConfig, Unpacked};
@@ -28,6 +28,7 @@ pub(crate) struct Archive<'a> {
     layers: Vec<OciDescriptor>,
     /// `None`: the only layer is the program.
     config: Option<ImageConfig>,
+    application: Option<Described>,
 }
 
 impl<'a> Archive<'a> {
@@ -42,7 +43,7 @@ impl<'a> Archive<'a> {
             let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
             entries.insert(name, bytes.get(start..)?.get(..size)?);
         }
-        let mut archive = Self { entries, layers: Vec::new(), config: None };
+        let mut archive = Self { entries, layers: Vec::new(), config: None, application: None };
         let is_small = |bytes: &&[u8]| bytes.len() <= DOCUMENT_BYTES_MAX;
         let document = |name: &str| archive.unchecked(name).filter(is_small).filter(|bytes| digest(bytes) == name);
         let chosen = |index: &OciImageIndex| serde_json::from_slice(document(&artifact::choose(index).ok()?)?).ok();
@@ -56,6 +57,10 @@ impl<'a> Archive<'a> {
         archive.config = match artifact::plan(&manifest).ok()? {
             Plan::Layer(_) => artifact::check_artifact(config).ok().map(|()| None)?,
             Plan::Files => Some(ImageConfig::default()),
+            Plan::Application(described) => {
+                archive.application = Some(described);
+                Some(ImageConfig::default())
+            }
             Plan::Config { marked } => Some(artifact::entry(config, marked).ok()?),
         };
         Some(Self { layers: manifest.layers, ..archive })
@@ -77,12 +82,13 @@ impl<'a> Archive<'a> {
         let Some(mut config) = self.config.clone() else {
             return Ok((self.blob(&self.layers[0].digest)?.to_vec(), ImageConfig::default(), None));
         };
-        let mut tree = Tree::new(dir, self.layers.len()).map_err(failed)?;
+        let new = if self.application.is_some() { Tree::by_digest } else { Tree::new };
+        let mut tree = new(dir, self.layers.len()).map_err(failed)?;
         for layer in &self.layers {
             let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
             file.write_all(self.blob(&layer.digest)?).and_then(|()| tree.add(layer, file.as_file())).map_err(failed)?;
         }
-        let (unpacked, program) = Unpacked::new(tree.into_folder(), &self.layers, &mut config)?;
+        let (unpacked, program) = Unpacked::new(tree.into_folder(), &self.layers, &mut config, self.application)?;
         Ok((std::fs::read(program.path()).map_err(failed)?, config, Some(unpacked)))
     }
 }

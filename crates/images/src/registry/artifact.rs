@@ -1,4 +1,4 @@
-//! Classifies a manifest. It describes a WebAssembly artifact (CNCF, older, or plain files), an image for WASI, or an unsupported image.
+//! Classifies a manifest. It describes a WebAssembly artifact (CNCF, older, or plain files), an application, an image for WASI, or none of these.
 //! It reads values; it fetches nothing.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,8 @@ const WASM_LAYERS: [&str; 4] = [
     "application/vnd.module.wasm.content.layer.v1+wasm",
     "application/vnd.bytecodealliance.wasm.component.layer.v0+wasm",
 ];
-const SPIN_CONFIG: &str = "application/vnd.fermyon.spin.application.v1+config";
+/// The end of the media type of an application's description.
+const DESCRIPTION: &str = "+config";
 /// The operating systems of WebAssembly images.
 const WASI: [&str; 4] = ["wasi", "wasip1", "wasip2", "wasip3"];
 /// The annotation of `crun` and `buildah` for an image of another platform that holds a module.
@@ -43,8 +44,18 @@ pub(super) enum Plan {
     Layer(OciDescriptor),
     /// The layers are named files and folders, and at least one is a module.
     Files,
+    /// One layer describes an application, and names the others by their digests. At least one of those is a program.
+    Application(Described),
     /// The layers are a file system. The config says which file is the module, if it is one.
     Config { marked: bool },
+}
+
+/// The layers of an application that the store knows.
+#[derive(Clone, Debug)]
+pub(crate) struct Described {
+    pub(crate) description: OciDescriptor,
+    /// The digest of the first program.
+    pub(crate) program: String,
 }
 
 fn refuse(why: impl Into<String>) -> Refusal {
@@ -92,13 +103,15 @@ pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal>
 /// What to fetch of an image.
 pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     let (config, layers) = (manifest.config.media_type.as_str(), manifest.layers.as_slice());
-    // `spin registry push` puts the application into a layer, beside an ordinary config.
-    if config == SPIN_CONFIG || layers.iter().any(|layer| layer.media_type == SPIN_CONFIG) {
-        return Err(refuse(
-            "it is a Spin application: its triggers need Spin; push its component as a WebAssembly artifact",
-        ));
-    }
     let is_wasm = |layer: &OciDescriptor| WASM_LAYERS.contains(&layer.media_type.as_str());
+    if let Some(description) = layers.iter().find(|layer| layer.media_type.ends_with(DESCRIPTION)) {
+        let without = || refuse(format!("it is an artifact of type {:?} without a program", description.media_type));
+        let program = layers.iter().find(|layer| is_wasm(layer)).ok_or_else(without)?.digest.clone();
+        return Ok(Plan::Application(Described { description: description.clone(), program }));
+    }
+    if config.ends_with(DESCRIPTION) {
+        return Err(refuse(format!("it is an application in an early form of {config:?}; push it with a newer tool")));
+    }
     let is_image = config.ends_with("image.config.v1+json") || config.ends_with("container.image.v1+json");
     // `oras push` gives its files no media type of their own, only names.
     let is_named_wasm =
@@ -158,6 +171,7 @@ pub(super) fn entry(config: &[u8], marked: bool) -> Result<ImageConfig, Refusal>
         cmd: list("Cmd"),
         env: list("Env"),
         working_dir: own["WorkingDir"].as_str().unwrap_or_default().to_owned(),
+        application: None,
     };
     let is_wasi = WASI.contains(&os) && architecture == "wasm";
     if !marked && !is_wasi {
@@ -220,11 +234,8 @@ mod tests {
         assert!(refusal(wasm, &["application/wasm", "application/wasm"]).contains("with 2 layers, and may have one"));
         assert!(refusal(wasm, &[]).contains("without a layer"));
         assert!(refusal(wasm, &["application/x-tar"]).contains("\"application/x-tar\""));
-        assert!(
-            refusal(SPIN_CONFIG, &["application/vnd.wasm.content.layer.v1+wasm"]).contains("is a Spin application")
-        );
-        let pushed = refusal("application/vnd.oci.image.config.v1+json", &[WASM_LAYERS[1], SPIN_CONFIG]);
-        assert!(pushed.contains("is a Spin application"), "{pushed}");
+        assert!(refusal("application/vnd.acme+config", &[WASM_LAYERS[1]]).contains("push it with a newer tool"));
+        assert!(refusal(wasm, &["application/vnd.acme+config"]).contains("without a program"));
         assert!(refusal("application/vnd.cncf.helm.config.v1+json", &["x"]).contains("helm"));
         let foreign = check_artifact(br#"{"architecture": "arm64", "os": "wasip2"}"#).unwrap_err();
         assert!(foreign.why.contains("architecture \"arm64\""));

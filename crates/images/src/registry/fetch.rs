@@ -146,13 +146,14 @@ impl Fetcher {
 
     async fn unpack_layers(&self, found: &Found<'_>, folder: PathBuf) -> Result<(), Stopped> {
         let manifest = image_manifest(found, artifact::choose_for_files).await?;
-        let tree = self.tree(found, &manifest.layers).await?;
+        let tree = self.tree(found, &manifest.layers, false).await?;
         layer::blocking(move || tree.move_to(&folder).map_err(not_unpacked)).await
     }
 
     /// Downloads and applies layers, one at a time.
-    async fn tree(&self, found: &Found<'_>, layers: &[OciDescriptor]) -> Result<Tree, Stopped> {
-        let mut tree = Tree::new(&self.dir, layers.len()).map_err(not_unpacked)?;
+    async fn tree(&self, found: &Found<'_>, layers: &[OciDescriptor], is_by_digest: bool) -> Result<Tree, Stopped> {
+        let new = if is_by_digest { Tree::by_digest } else { Tree::new };
+        let mut tree = new(&self.dir, layers.len()).map_err(not_unpacked)?;
         for descriptor in layers {
             let (file, descriptor) =
                 (layer::download(&found.visitor, descriptor, &self.dir).await?, descriptor.clone());
@@ -234,7 +235,7 @@ impl Fetcher {
         let manifest = image_manifest(found, artifact::choose).await?;
         let lock = self.lock(&manifest.config.digest, &manifest.layers);
         let _guard = lock.lock().await;
-        let mut image = match artifact::plan(&manifest)? {
+        let (mut image, application) = match artifact::plan(&manifest)? {
             Plan::Layer(layer) => {
                 let config = config(found, &manifest.config).await?;
                 artifact::check_artifact(&config)?;
@@ -244,12 +245,13 @@ impl Fetcher {
                 let file = layer::download(&found.visitor, &layer, &self.dir).await?;
                 return Ok(fetched(ImageConfig::default(), Contents::File(layer::wasm(file).await?), None));
             }
-            Plan::Files => ImageConfig::default(),
-            Plan::Config { marked } => artifact::entry(&config(found, &manifest.config).await?, marked)?,
+            Plan::Files => (ImageConfig::default(), None),
+            Plan::Application(described) => (ImageConfig::default(), Some(described)),
+            Plan::Config { marked } => (artifact::entry(&config(found, &manifest.config).await?, marked)?, None),
         };
-        let tree = self.tree(found, &manifest.layers).await?;
+        let tree = self.tree(found, &manifest.layers, application.is_some()).await?;
         let (image, (files, program)) = layer::blocking(move || {
-            let unpacked = Unpacked::new(tree.into_folder(), &manifest.layers, &mut image);
+            let unpacked = Unpacked::new(tree.into_folder(), &manifest.layers, &mut image, application);
             Ok((image, unpacked.map_err(|why| Refusal { kind: None, why })?))
         })
         .await?;

@@ -9,9 +9,11 @@ use std::path::{Component, Path, PathBuf};
 
 use oci_client::manifest::OciDescriptor;
 use tar::{Archive, Entry, EntryType};
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
 use super::layer::decompressed;
+use crate::digest::digest_of;
+use crate::files::content_name;
 
 /// The most bytes of all layers when unpacked. Each level of each path counts as a block, which bounds the number of files.
 pub(crate) const BYTES_MAX: u64 = 4 << 30;
@@ -22,6 +24,8 @@ const HEADER_BYTES_MAX: u64 = 1 << 20;
 const LEVELS_MAX: usize = 64;
 /// Docker's own bound.
 const LAYERS_MAX: usize = 128;
+/// An application may have a layer for each file. Its publishers stay within 500, as registries do.
+const CONTENTS_MAX: usize = 512;
 /// The annotation with the file name of an artifact's layer.
 const TITLE: &str = "org.opencontainers.image.title";
 
@@ -40,18 +44,39 @@ pub(super) fn is_plain_file(layer: &OciDescriptor) -> bool {
 pub(super) struct Tree {
     top: TempDir,
     bytes: u64,
+    /// The tree is one folder in which each file has the name of its digest.
+    is_by_digest: bool,
 }
 
 impl Tree {
     pub(super) fn new(parent: &Path, layers: usize) -> io::Result<Self> {
-        if layers > LAYERS_MAX {
-            return Err(io::Error::other(format!("an image may have at most {LAYERS_MAX} layers")));
+        Self::with(parent, layers, LAYERS_MAX, false)
+    }
+
+    /// A tree for the layers of an application.
+    pub(super) fn by_digest(parent: &Path, layers: usize) -> io::Result<Self> {
+        Self::with(parent, layers, CONTENTS_MAX, true)
+    }
+
+    fn with(parent: &Path, layers: usize, most: usize, is_by_digest: bool) -> io::Result<Self> {
+        if layers > most {
+            return Err(io::Error::other(format!("an image may have at most {most} layers")));
         }
-        Ok(Self { top: tempfile::tempdir_in(parent)?, bytes: 0 })
+        Ok(Self { top: tempfile::tempdir_in(parent)?, bytes: 0, is_by_digest })
     }
 
     /// Applies the next layer. A layer that is no archive becomes one file, named by its title or else its digest.
     pub(super) fn add(&mut self, descriptor: &OciDescriptor, mut layer: &File) -> io::Result<()> {
+        if self.is_by_digest && is_plain_file(descriptor) {
+            layer.rewind()?;
+            return self.add_content(layer.metadata()?.len(), &mut layer);
+        }
+        if self.is_by_digest {
+            return each_entry(layer, |path, entry| match entry.header().entry_type() {
+                EntryType::Regular | EntryType::GNUSparse => self.add_content(entry.size(), entry),
+                _ => self.charge(path, entry.size()),
+            });
+        }
         if is_plain_file(descriptor) {
             let path = PathBuf::from(title(descriptor).cloned().unwrap_or_else(|| descriptor.digest.replace(':', "-")));
             self.charge(&path, layer.metadata()?.len())?;
@@ -63,6 +88,14 @@ impl Tree {
         // A whiteout hides only lower layers, wherever it stands in its own.
         each_entry(layer, |path, entry| self.charge(path, entry.size()).and_then(|()| self.hide(path)))?;
         each_entry(layer, |path, entry| if hidden_by(path).is_some() { Ok(()) } else { self.write(path, entry) })
+    }
+
+    fn add_content(&mut self, size: u64, content: &mut dyn Read) -> io::Result<()> {
+        self.charge(Path::new(""), size)?;
+        let mut file = NamedTempFile::new_in(self.top.path())?;
+        io::copy(content, &mut file)?;
+        let name = content_name(&digest_of(file.as_file_mut())?).ok_or(io::ErrorKind::InvalidData)?;
+        file.persist(self.top.path().join(name)).map(drop).map_err(|failure| failure.error)
     }
 
     pub(super) fn into_folder(self) -> TempDir {
@@ -219,6 +252,17 @@ mod tests {
             ["kept", "changed", "gone", ".wh.gone", "dir/old", "dir/new"].map(read),
             ["1", "2", "-", "-", "-", "2"]
         );
+    }
+
+    #[test]
+    fn the_files_of_an_applications_archives_are_kept_by_digest_and_without_links() {
+        let parent = tempfile::tempdir().unwrap();
+        let mut tree = Tree::by_digest(parent.path(), 2).unwrap();
+        add(&mut tree, &[("index.html", "1"), ("link", "/etc")]).unwrap();
+        add(&mut tree, &[("index.html", "2"), ("same", "1")]).unwrap();
+        let path = |text: &str| tree.top.path().join(content_name(&crate::digest::digest(text.as_bytes())).unwrap());
+        assert_eq!(["1", "2"].map(|text| fs::read_to_string(path(text)).unwrap()), ["1", "2"]);
+        assert_eq!(fs::read_dir(tree.top.path()).unwrap().count(), 2);
     }
 
     #[test]

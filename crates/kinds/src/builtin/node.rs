@@ -144,6 +144,10 @@ impl Strategy for NodeStrategy {
     }
 
     fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+        // In Kubernetes a controller gives out the ranges.
+        if !context.components.controllers {
+            return Vec::new();
+        }
         let spec = &object["spec"];
         let given = items(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default();
         // A range that is not the cluster's to give is the user's own business, and so is one that is smaller than those it gives.

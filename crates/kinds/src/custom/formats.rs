@@ -5,8 +5,6 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::LazyLock;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use coracle_cel::Pattern;
 
 use crate::validation::name::{dns_label, dns_subdomain};
@@ -27,18 +25,12 @@ macro_rules! is {
 pub(crate) fn named(name: &str) -> Option<Format> {
     Some(match name.replace('-', "").as_str() {
         "bsonobjectid" => |text| is_hex(text, 24),
-        "byte" => |text| BASE64_STANDARD.decode(text).is_ok(),
+        "byte" => coracle_cel::is_base64,
         "cidr" => is_cidr,
         "creditcard" => is_credit_card,
         "date" => is_date,
         "datetime" => is_date_time,
-        "duration" => |text| {
-            is!(
-                text,
-                r"0|[-+]?((\d+\.?\d*|\.\d+)\s*",
-                r"(?i:[nuµμm]?s|[mhdw]|hr|wk|(nano|micro|milli|sec|min|hour|day|week)[a-z]*)\s*)+"
-            )
-        },
+        "duration" => coracle_cel::is_duration,
         "email" => |text| {
             let address =
                 text.strip_suffix('>').and_then(|rest| rest.rsplit_once('<')).map_or(text, |(_, inner)| inner);
@@ -61,7 +53,7 @@ pub(crate) fn named(name: &str) -> Option<Format> {
             parts.map(|part| part.trim().parse::<u8>().is_ok()).eq([true; 3])
         },
         "ssn" => |text| is!(text, r"\d{3}[- ]?\d{2}[- ]?\d{4}"),
-        "uri" => |text| is!(text, r"(/|[a-zA-Z][-+.a-zA-Z0-9]*:)[^\x00-\x1f\x7f]*"),
+        "uri" => coracle_cel::is_uri,
         "uuid" => |text| is_uuid(text, None),
         "uuid3" => |text| is_uuid(text, Some(b'3')),
         "uuid4" => |text| is_uuid(text, Some(b'4')),
@@ -97,13 +89,17 @@ fn is_mac(text: &str) -> bool {
     })
 }
 
+/// A name with dots ends in two letters or more. A name without dots may have a dash only as its second character.
 fn is_hostname(text: &str) -> bool {
-    let is_label = |label: &str| {
-        (1..64).contains(&label.len())
-            && label.trim_matches('-') == label
-            && label.chars().all(|c| c.is_alphanumeric() || c == '-')
-    };
-    text.len() < 256 && text.split('.').all(is_label)
+    if text.len() > 255 || text.split('.').any(|label| label.len() > 63) {
+        return false;
+    }
+    let is_label = |label: &str| label.trim_matches('-') == label && is!(label, r"[-0-9\p{S}\p{L}]+");
+    if let Some((labels, last)) = text.rsplit_once('.') {
+        labels.split('.').all(is_label) && is!(last, r"\p{L}\p{L}+")
+    } else {
+        is!(text, r"[0-9\p{S}\p{L}]-?[0-9\p{S}\p{L}]*")
+    }
 }
 
 fn is_date(text: &str) -> bool {
@@ -158,15 +154,20 @@ mod tests {
         for (name, valid, invalid) in [
             ("bsonobjectid", "507f1f77bcf86cd799439011", "507f1f77bcf86cd79943901"),
             ("byte", "YQ==", "YQ"),
+            ("byte", "YR==", ""),
             ("cidr", "10.0.0.0/8", "10.0.0.0/33"),
             ("creditcard", "4111-1111-1111-1111", "4111-1111-1111-1112"),
             ("date", "2024-02-29", "2100-02-29"),
             ("date-time", "2014-12-15T19:30:20.000+01:00", "2014-12-15T19:30:20"),
             ("duration", "1h30.5m", "90"),
             ("duration", "3 days", "3 years"),
+            ("duration", "PT1H", "P1Y"),
             ("email", "Ann <ann@example.com>", "ann.example.com"),
             ("hexcolor", "#fA0", "#fA00"),
             ("hostname", "a-b.example.com", "a-.example.com"),
+            ("hostname", "10.0.0.de", "10.0.0.1"),
+            ("hostname", "a1.b.cd", "a.b.c1"),
+            ("hostname", "a-bc", "ab-c"),
             ("ipv4", "192.168.0.1", "::1"),
             ("ipv6", "::1", "192.168.0.1"),
             ("isbn10", "0321751043", "0321751044"),
@@ -177,6 +178,8 @@ mod tests {
             ("rgbcolor", "rgb(1, 2,255)", "rgb(1,2,256)"),
             ("ssn", "111-11-1111", "111-11-111"),
             ("uri", "https://example.com/a", "example.com/a"),
+            ("uri", "https://example.com/a b", "https://example .com/a"),
+            ("uri", "/a%20", "/a%2"),
             ("uuid4", "025b0d74-00a2-4048-bf57-227c5111bb34", "025b0d74-00a2-3048-bf57-227c5111bb34"),
         ] {
             let check = named(name).unwrap();

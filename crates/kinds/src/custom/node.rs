@@ -179,10 +179,15 @@ impl Node {
 
     /// Drops each null that the schema does not allow, then fills in the defaults, from the top down.
     pub(super) fn apply_defaults(&self, value: &mut Value) {
-        self.fill(value, &mut 0);
+        self.fill(value, true, &mut 0);
     }
 
-    fn fill(&self, value: &mut Value, added: &mut usize) {
+    /// Fills in the defaults, and leaves a null without a default to validation.
+    pub(super) fn apply_only_defaults(&self, value: &mut Value) {
+        self.fill(value, false, &mut 0);
+    }
+
+    fn fill(&self, value: &mut Value, drops_nulls: bool, added: &mut usize) {
         if *added > DEFAULTS_BYTES_MAX {
             return;
         }
@@ -191,7 +196,11 @@ impl Node {
             *added += bytes.saturating_sub("null".len());
         }
         match (value, &self.element) {
-            (Value::Array(list), Some(element)) => list.iter_mut().for_each(|item| element.fill(item, added)),
+            (Value::Array(list), Some(element)) => {
+                for item in list {
+                    element.fill(item, drops_nulls, added);
+                }
+            }
             (Value::Object(map), _) => {
                 for name in &self.defaulted {
                     if let (false, Some((default, bytes))) = (map.contains_key(name), &self.properties[name].default) {
@@ -201,8 +210,8 @@ impl Node {
                 }
                 map.retain(|name, value| {
                     let Some(child) = self.child(name) else { return true };
-                    child.fill(value, added);
-                    child.nullable || !value.is_null()
+                    child.fill(value, drops_nulls, added);
+                    !drops_nulls || child.nullable || !value.is_null()
                 });
             }
             _ => {}

@@ -191,7 +191,8 @@ impl Validator {
 
     fn enumeration(&mut self, values: &[Value], value: &Value, at: &LazyPath<'_>) {
         self.work += values.len();
-        if values.contains(value) {
+        // Kubernetes compares Go types, and a null has none.
+        if !value.is_null() && values.contains(value) {
             return;
         }
         let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);

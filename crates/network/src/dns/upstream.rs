@@ -1,7 +1,7 @@
 //! Forwards outside names to the machine's resolvers, and caches the answers.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::OnceLock;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
@@ -24,6 +24,8 @@ const QUESTIONS_MAX: usize = 512;
 /// How long a resolver has, and how often one is asked.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: usize = 2;
+/// How long the machine's list of resolvers counts. A laptop gets another one in each network.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// The resolvers for names outside the cluster, and the answers that they gave last.
 pub struct Upstream {
@@ -31,10 +33,17 @@ pub struct Upstream {
     given: Vec<SocketAddr>,
     /// The addresses of the cluster's Services: where the machine's resolver is the cluster's DNS, the DNS must not ask itself.
     own: Range,
-    resolver: OnceLock<Option<TokioResolver>>,
+    current: Mutex<Option<Current>>,
     /// The cached answers. The cache is separate from the resolver's, so that a hit needs no query slot.
     known: ResponseCache,
     permits: Semaphore,
+}
+
+/// The client for the resolvers of the last reading.
+struct Current {
+    read_at: Instant,
+    servers: Vec<IpAddr>,
+    resolver: Option<TokioResolver>,
 }
 
 impl std::fmt::Debug for Upstream {
@@ -48,16 +57,21 @@ impl Upstream {
     /// resolvers there are left out, because the cluster's DNS would ask itself.
     pub fn new(given: Vec<SocketAddr>, own: Range) -> Self {
         let known = ResponseCache::new(CACHE_MAX, TtlConfig::from_opts(&options()));
-        Self { given, own, resolver: OnceLock::new(), known, permits: Semaphore::new(QUESTIONS_MAX) }
+        Self { given, own, current: Mutex::default(), known, permits: Semaphore::new(QUESTIONS_MAX) }
     }
 
-    fn resolver(&self) -> Option<&TokioResolver> {
-        let made = self.resolver.get_or_init(|| {
+    fn resolver(&self) -> Option<TokioResolver> {
+        let (mut current, now) = (self.current.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if current.as_ref().is_none_or(|current| now.duration_since(current.read_at) >= READ_AGAIN_AFTER) {
             let is_own = |address| self.own.contains(address);
             let given = || self.given.iter().copied().map(server).collect();
-            resolver(if self.given.is_empty() { of_machine(is_own) } else { given() })
-        });
-        made.as_ref()
+            let listed: Vec<_> = if self.given.is_empty() { of_machine(is_own) } else { given() };
+            let servers: Vec<IpAddr> = listed.iter().map(|server| server.ip).collect();
+            let same = current.take().filter(|current| current.servers == servers);
+            let resolver = same.map_or_else(|| resolver(listed), |current| current.resolver);
+            *current = Some(Current { read_at: now, servers, resolver });
+        }
+        current.as_ref()?.resolver.clone()
     }
 
     /// Gives the answer that is kept, or asks a resolver. Every failure is SERVFAIL, as clients know it.
@@ -101,7 +115,7 @@ fn of_machine(is_own: impl Fn(IpAddr) -> bool) -> Vec<NameServerConfig> {
     match hickory_resolver::system_conf::read_system_conf() {
         Ok((config, _)) => config.name_servers().iter().filter(|server| !is_own(server.ip)).cloned().collect(),
         Err(error) => {
-            tracing::info!(%error, "the machine has no resolvers: names outside the cluster are not found by its DNS");
+            tracing::debug!(%error, "the machine has no resolvers: names outside the cluster are not found by its DNS");
             Vec::new()
         }
     }

@@ -9,12 +9,11 @@ use coracle_api::{Object, ObjectKey, Response, Uid};
 use coracle_base::{DelayQueue, Instant, Now};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
-use crate::admission;
 use crate::context::Context;
 use crate::objects::Objects;
 use crate::pod_spec::PodView;
 use crate::pod_worker::PodWorker;
-use crate::{Checkpoint, PodCheckpoint, RequestId};
+use crate::{Checkpoint, PodCheckpoint, RequestId, admission, reasons};
 
 /// How long checkpointed pods wait for the API server, which may want other pods by now. Then they run without it.
 const API_WAIT: Duration = Duration::from_secs(5);
@@ -199,6 +198,14 @@ impl Pods {
         }
     }
 
+    /// Advances every pod, because the timers of tokens and deadlines come from the wall clock.
+    pub(super) fn clock_jumped(&mut self, now: coracle_base::Now) {
+        for (uid, worker) in &mut self.workers {
+            worker.clock_jumped(now);
+            self.touched.insert(uid.clone());
+        }
+    }
+
     /// Begins a full listing.
     pub(super) fn listing(&mut self) {
         self.listing = true;
@@ -329,7 +336,10 @@ impl Pods {
                 self.with(&id.pod, |worker| worker.compiling(&id, message, context));
             }
             RuntimeEvent::MissingImports { id, message } => {
-                self.with(&id.pod, |worker| worker.missing_imports(&id, message, context));
+                self.with(&id.pod, |worker| worker.warn(&id, reasons::MISSING_IMPORTS, message, context));
+            }
+            RuntimeEvent::SettingIgnored { id, message } => {
+                self.with(&id.pod, |worker| worker.warn(&id, reasons::SETTING_IGNORED, message, context));
             }
             RuntimeEvent::ContainerCreated { id, result } => {
                 self.with(&id.pod, |worker| worker.created(&id, result, context));

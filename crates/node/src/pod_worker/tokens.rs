@@ -62,11 +62,18 @@ impl Tokens {
     /// The tokens that were kept.
     pub(super) fn restore(kept: Vec<TokenCheckpoint>, now: Now) -> Self {
         let token = |kept: TokenCheckpoint| {
-            let due = now.mono + refresh(kept.seconds).saturating_sub(now.wall.saturating_since(kept.since));
+            let due = due(kept.seconds, kept.since, now);
             let key = (kept.audience, kept.seconds);
             (key, Token { text: Ok(kept.token), since: kept.since, due, asked: None })
         };
         Self { by_key: kept.into_iter().map(token).collect() }
+    }
+
+    /// Follows the wall clock, by which tokens expire.
+    pub(super) fn clock_jumped(&mut self, now: Now) {
+        for ((_, seconds), token) in &mut self.by_key {
+            token.due = token.due.min(due(*seconds, token.since, now));
+        }
     }
 
     pub(super) fn checkpoint(&self) -> Vec<TokenCheckpoint> {
@@ -134,6 +141,11 @@ impl Tokens {
 fn refresh(seconds: i64) -> Duration {
     let whole = Duration::from_secs(seconds.unsigned_abs());
     (whole * REFRESH_PERCENT / 100).min(REFRESH_MAX)
+}
+
+/// When to renew a token that came at `since`. A token from the future is not valid yet, so the node replaces it at once.
+fn due(seconds: i64, since: Timestamp, now: Now) -> Instant {
+    if since > now.wall { now.mono } else { now.mono + (since + refresh(seconds)).saturating_since(now.wall) }
 }
 
 /// The tokens that the pod's volumes ask for.

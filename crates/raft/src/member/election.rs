@@ -8,7 +8,7 @@ use raft::StateRole;
 use super::Member;
 
 /// The shortest time in which a leader must hear a majority. A new lead costs a resync, and neither reads nor writes rely on this check.
-const QUORUM_WAIT: Duration = Duration::from_millis(600);
+pub(super) const QUORUM_WAIT: Duration = Duration::from_millis(600);
 
 impl Member {
     /// Whether this member is the whole group.
@@ -45,6 +45,7 @@ impl Member {
     pub(super) fn pass_time(&mut self, now: Now, input: &super::Input) {
         let of_leader = |from: &super::MemberId| from.0 == self.node.raft.leader_id && !self.is_leader();
         match input {
+            _ if self.is_quiescent() => self.next_tick = now.mono + self.config.tick(),
             super::Input::Message(from, _) if of_leader(from) => {
                 self.next_tick = self.next_tick.max(now.mono + self.config.tick());
             }

@@ -37,6 +37,9 @@ pub struct Config {
     pub election: (Duration, Duration),
     /// How many entries stay in the log behind a snapshot, for members that are a little late.
     pub tail: u64,
+    /// Whether an idle group stops its heartbeats. All members must agree, and their links must lose and reorder nothing unreported.
+    /// The driver gives every member [`Input::LinksChanged`] as soon as a member starts or stops, or a link fails or heals.
+    pub quiesce: bool,
 }
 
 impl Config {
@@ -48,6 +51,7 @@ impl Config {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(600), Duration::from_millis(1200)),
             tail: TAIL_ENTRIES,
+            quiesce: false,
         }
     }
 
@@ -91,6 +95,8 @@ pub enum Input {
     /// A member's process appears to have ended: its connection broke, and its port is closed. Its followers skip the election
     /// timeout. A false report only costs an election.
     Gone(MemberId),
+    /// A member has started or stopped, or a link between any two has failed or healed: see [`Config::quiesce`].
+    LinksChanged,
     /// Everything up to this batch is durable.
     Persisted(PersistId),
     /// Bytes to put into the log, if this member leads.

@@ -8,6 +8,7 @@ use super::*;
 use crate::{ReadId, Role, Suffrage};
 
 mod guard;
+mod quiescence;
 mod time;
 
 /// A group in memory whose disks are instant and whose network delivers everything between members that are up.
@@ -18,6 +19,8 @@ struct Group {
     down: Vec<MemberId>,
     /// Messages between these are lost, in both directions.
     cut: Vec<(MemberId, MemberId)>,
+    /// Messages from the first to the second are lost.
+    one_way: Vec<(MemberId, MemberId)>,
     /// The member with a hanging disk, and its unconfirmed batches.
     stuck: Option<MemberId>,
     owed: Option<PersistId>,
@@ -52,6 +55,7 @@ impl Group {
             disks: BTreeMap::new(),
             down: Vec::new(),
             cut: Vec::new(),
+            one_way: Vec::new(),
             stuck: None,
             owed: None,
             applied: BTreeMap::new(),
@@ -118,7 +122,7 @@ impl Group {
             // The receiver is down by the time the disk answers.
             Output::Send { after: Some(_), .. } if self.stuck == Some(id) => {}
             Output::Send { to, message, .. } => {
-                if !self.cut.contains(&(id, to)) && !self.cut.contains(&(to, id)) {
+                if !self.cut.contains(&(id, to)) && !self.cut.contains(&(to, id)) && !self.one_way.contains(&(id, to)) {
                     inbox.push_back((to, Input::Message(id, message)));
                 }
             }

@@ -22,14 +22,17 @@ struct Bucket {
     name: String,
 }
 
-/// The interface's error.
-#[derive(ComponentType, Lower, Lift)]
+/// The error of all drafts of `wasi:keyvalue`, as a guest gets it.
+#[derive(ComponentType, Lower, Lift, Debug)]
 #[component(variant)]
-enum Error {
+pub enum Error {
+    /// There cannot be a bucket of this name.
     #[component(name = "no-such-store")]
     NoSuchStore,
+    /// The guest may not use it.
     #[component(name = "access-denied")]
     AccessDenied,
+    /// Any other failure, with its message.
     #[component(name = "other")]
     Other(String),
 }

@@ -8,6 +8,7 @@ use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
 use wasmtime::component::Component;
 use wasmtime::{Engine, Module, Precompiled};
 
+use super::cache::CodeCache;
 use crate::binary::is_component;
 use crate::engine::Flavor;
 use crate::priority;
@@ -16,7 +17,7 @@ use crate::program::Compiled;
 /// The bytes of an image that justify another thread.
 const BYTES_A_THREAD: usize = 32 << 10;
 
-/// The output of one compilation in this process.
+/// The output of one compilation by this user.
 pub(super) struct MachineCode(Vec<u8>);
 
 impl MachineCode {
@@ -31,10 +32,35 @@ impl MachineCode {
         on_own_threads(cores.min(1 + image.len() / BYTES_A_THREAD), niceness, compile)?.map(Self).map_err(not_wasm)
     }
 
+    /// An image's code from the cache.
+    pub(super) fn cached(cache: &CodeCache, flavor: &Flavor, digest: &str) -> Option<Self> {
+        cache.read(&cache_key(flavor, digest)).map(Self)
+    }
+
+    /// Loads an image's code from the cache, or compiles and keeps it. Concurrent callers wait for one compilation.
+    pub(super) fn load_through(
+        cache: &CodeCache,
+        flavor: &Flavor,
+        digest: &str,
+        compile: impl FnOnce() -> Result<Self, String>,
+    ) -> Result<Compiled, String> {
+        let key = cache_key(flavor, digest);
+        let _lock = cache.lock(&key);
+        if let Some(compiled) = Self::cached(cache, flavor, digest).and_then(|code| code.load(&flavor.engine).ok()) {
+            return Ok(compiled);
+        }
+        let code = compile()?;
+        if let Err(error) = cache.write(&key, &code.0) {
+            tracing::warn!(digest, %error, "cannot keep compiled code in the cache");
+        }
+        code.load(&flavor.engine)
+    }
+
     /// Copies the code into executable memory. Fails if the program exceeds a bound of the engine's pool.
     pub(super) fn load(&self, engine: &Engine) -> Result<Compiled, String> {
         #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-        // SAFETY: only `compile` makes this type, from wasmtime's own output.
+        // SAFETY: this type holds wasmtime's own output: from `compile`, or from the cache that only this user can write.
+        // wasmtime checks its own version and settings in the code.
         let loaded = unsafe {
             match Engine::detect_precompiled(&self.0) {
                 Some(Precompiled::Component) => Component::deserialize(engine, &self.0).map(Compiled::Component),
@@ -43,6 +69,11 @@ impl MachineCode {
         };
         loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
     }
+}
+
+/// wasmtime's own check passes code of another patch release, which may lack a fix of the compiler.
+fn cache_key(flavor: &Flavor, digest: &str) -> String {
+    format!("{}-{}-{}", digest.trim_start_matches("sha256:"), crate::WASMTIME_VERSION, flavor.compatibility)
 }
 
 /// Does the work in a pool whose threads end with it.

@@ -68,6 +68,28 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
     assert!(is_optimised(&compiler, &program));
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = WasmOptions { code_cache: Some(dir.path().join("code")), ..WasmOptions::default() };
+    let compiles = async || {
+        let engines = Arc::new(Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default()));
+        let compiler =
+            Arc::new(Compiler::new(None, Arc::new(ImageStore::open(None, None).unwrap()), engines, &options));
+        let (large, was_slow) = (image(&compiler, LARGE, ""), Cell::new(false));
+        compiler.program(&large, Metering::On, || was_slow.set(true)).await.unwrap();
+        // Other runtimes may still have the image.
+        compiler.forget(&large.digest);
+        was_slow.get()
+    };
+    assert_eq!([compiles().await, compiles().await], [true, false]);
+    for file in std::fs::read_dir(dir.path().join("code")).unwrap() {
+        std::fs::File::options().write(true).open(file.unwrap().path()).unwrap().set_len(100).unwrap();
+    }
+    assert_eq!([compiles().await, compiles().await], [true, false]);
+}
+
 #[test]
 fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
     thread_local! {

@@ -15,7 +15,6 @@ use http::uri::Scheme;
 use http::{Request, Response, Uri, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use hyper::rt::{Executor, Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{Connected, Connection, capture_connection};
 use hyper_util::client::legacy::{self, Client};
@@ -66,6 +65,8 @@ pub(crate) struct HttpClient {
 
 struct Pool {
     client: Client<Dialer, WasiBody>,
+    /// For gRPC without TLS, which needs HTTP/2 and cannot negotiate it. It begins with the first such request.
+    cleartext_http2: Option<Client<Dialer, WasiBody>>,
     /// Each kept connection holds a clone.
     connections: Arc<()>,
 }
@@ -132,24 +133,33 @@ impl HttpClient {
     }
 
     fn request(&self, request: Request<WasiBody>) -> legacy::ResponseFuture {
+        let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let is_grpc = content_type.and_then(|text| text.split(['+', ';']).next()) == Some("application/grpc");
         let mut pool = self.pool();
         // A dropped pool closes its idle connections at once, and the others after their responses.
         pool.take_if(|pool| Arc::strong_count(&pool.connections) > KEPT_MAX);
         let pool = pool.get_or_insert_with(|| {
             let connections = Arc::new(());
-            let client = Client::builder(Tasks(self.dialer.io.clone()))
-                .timer(TokioTimer::new())
-                .http2_keep_alive_interval(PING_AFTER)
-                .http2_keep_alive_timeout(PING_WAIT)
-                .pool_timer(TokioTimer::new())
-                .pool_idle_timeout(IDLE_TIME)
-                .http1_max_buf_size(READ_AHEAD_BYTES as usize)
-                .http2_initial_stream_window_size(READ_AHEAD_BYTES)
-                .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .build(Dialer { connections: Arc::downgrade(&connections), ..self.dialer.clone() });
-            Pool { client, connections }
+            Pool { client: self.client(&connections, false), cleartext_http2: None, connections }
         });
+        if is_grpc && request.uri().scheme() != Some(&Scheme::HTTPS) {
+            return pool.cleartext_http2.get_or_insert_with(|| self.client(&pool.connections, true)).request(request);
+        }
         pool.client.request(request)
+    }
+
+    fn client(&self, connections: &Arc<()>, is_http2_only: bool) -> Client<Dialer, WasiBody> {
+        Client::builder(Tasks(self.dialer.io.clone()))
+            .timer(TokioTimer::new())
+            .http2_only(is_http2_only)
+            .http2_keep_alive_interval(PING_AFTER)
+            .http2_keep_alive_timeout(PING_WAIT)
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIME)
+            .http1_max_buf_size(READ_AHEAD_BYTES as usize)
+            .http2_initial_stream_window_size(READ_AHEAD_BYTES)
+            .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .build(Dialer { connections: Arc::downgrade(connections), ..self.dialer.clone() })
     }
 }
 
@@ -262,16 +272,28 @@ impl Write for Stream {
     }
 }
 
+/// Waits for an answer from inside the process, as long as for one from a server. The response's body keeps `permit`.
+pub(super) async fn within_timeouts(
+    response: impl Future<Output = Response<WasiBody>>,
+    options: RequestOptions,
+    permit: OwnedSemaphorePermit,
+) -> Result<Response<WasiBody>, Error> {
+    let response = timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response).await;
+    let (response, gap_max) =
+        (response.map_err(|_| Error::ConnectionReadTimeout)?, options.between_bytes_timeout.unwrap_or(TIMEOUT));
+    Ok(response.map(|incoming| TimedBody { incoming, gap_max, gap: None, _permit: permit }.boxed_unsync()))
+}
+
 /// A response's body that fails when the guest waits too long for its next bytes.
-struct TimedBody {
-    incoming: Incoming,
+struct TimedBody<B> {
+    incoming: B,
     gap_max: Duration,
     /// The end of the current wait. It begins when the guest asks, so a slow guest causes no timeout.
     gap: Option<Pin<Box<Sleep>>>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Body for TimedBody {
+impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for TimedBody<B> {
     type Data = Bytes;
     type Error = Error;
 
@@ -279,7 +301,7 @@ impl Body for TimedBody {
         let Self { incoming, gap_max, gap, .. } = &mut *self;
         if let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) {
             *gap = None;
-            return Poll::Ready(frame.map(|frame| frame.map_err(Error::from)));
+            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
         ready!(gap.get_or_insert_with(|| Box::pin(tokio::time::sleep(*gap_max))).as_mut().poll(cx));
         Poll::Ready(Some(Err(Error::ConnectionReadTimeout)))

@@ -16,6 +16,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::connection::{Reader, Stream, Writer, split};
 use super::{ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, Fault, GuestNetwork, is_remote};
+use crate::application::SocketUse;
 use crate::memory::{Held, MemoryAccount};
 use crate::network::{Claim, Holder, Side, sides};
 use crate::pipe::Inside;
@@ -283,7 +284,10 @@ impl TcpSocket {
         if !is_remote(to) || !self.family.admits(to.ip()) {
             return Err(Fault::InvalidArgument);
         }
-        if self.net.pod.side(to.ip()).is_none() && !self.net.platform.hosts.allows_socket(to) {
+        let hosts = &self.net.platform.hosts;
+        if !hosts.router_allows(to, |host, port| SocketUse::Tcp(host, port))
+            || (self.net.pod.side(to.ip()).is_none() && !hosts.allows_socket(to))
+        {
             return Err(Fault::Denied);
         }
         // More than the container may have: that ends the guest, before anything is opened.

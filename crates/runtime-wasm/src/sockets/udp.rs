@@ -14,6 +14,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 use super::{Family, Fault, GuestNetwork, is_remote};
+use crate::application::SocketUse;
 use crate::memory::Held;
 use crate::network::{Claim, Holder, Side, sides};
 
@@ -275,6 +276,9 @@ impl Port {
         }
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let net = &mailbox.net;
+        if !net.platform.hosts.router_allows(to, |host, port| SocketUse::Udp(host, port)) {
+            return Err(Fault::Denied);
+        }
         let side = net.pod.side(to.ip());
         let other = side.and_then(|side| Some((side, net.network.mailbox(&net.uid, to.port(), side)?)));
         match other {

@@ -123,6 +123,26 @@ async fn a_host_function_that_panics_fails_hangs_or_blocks_costs_only_its_guest(
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
+#[tokio::test]
+async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, pipe) = (folder.path().join("0"), folder.path().join("1"));
+    std::fs::write(file, "text").unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    let cluster = with_image().interface(interface().0.unrestricted().non_blocking()).start().await.unwrap();
+    let mut reader = pod("reader", &[("instances", "shared"), ("timeout", "2s")]);
+    reader["spec"]["volumes"] = json!([{"name": "data", "hostPath": {"path": folder.path()}}]);
+    reader["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    let reader = ready(&cluster, reader).await;
+    assert_eq!(act(&reader, "read", 0).await.unwrap(), "text");
+    let blocked = tokio::time::timeout(PATIENCE, act(&reader, "read", 1)).await;
+    // A writer frees the guest's thread.
+    drop(std::fs::File::options().read(true).write(true).open(pipe).unwrap());
+    assert_fails(blocked.expect("the call ends"), CallErrorKind::Timeout, "2s");
+    cluster.shutdown().await;
+}
+
 #[tokio::test]
 async fn a_start_names_the_mistake_of_an_interface() {
     let named = |name: &str| Interface::new([name], feed::add_to_linker::<_, HasCaller<Feed>>, |_| Feed);

@@ -30,7 +30,9 @@ const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernet
 pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
     super::limit_ranges::default_pod(context.view, pod).map_err(|why| forbidden(pod, why))?;
-    admit_service_account(context, pod)?;
+    if context.components.service_account_admission {
+        admit_service_account(context, pod)?;
+    }
     admit_priority(context, pod)?;
     add_default_tolerations(context, pod);
     let node = text(&pod["spec"], "nodeName").to_owned();

@@ -96,6 +96,18 @@ fn a_pod_has_no_longer_than_its_active_deadline() {
 }
 
 #[test]
+fn the_active_deadline_also_passes_while_the_machine_sleeps() {
+    let mut h = Harness::new();
+    let mut pod = pod("web");
+    pod["spec"]["activeDeadlineSeconds"] = json!(3600);
+    h.apply(pod);
+    h.advance(secs(5));
+    h.set_clock(|now| now + secs(9 * 3600));
+    h.advance(secs(1));
+    assert_eq!(h.status("web")["reason"], "DeadlineExceeded");
+}
+
+#[test]
 fn addresses_are_freed_when_a_pod_is_gone() {
     let mut h = Harness::small(3);
     for name in ["a", "b", "c", "d"] {

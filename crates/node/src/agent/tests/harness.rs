@@ -464,6 +464,13 @@ impl Harness {
         self.run_until_idle();
     }
 
+    /// Sets the wall clock, while the monotonic one stands still.
+    pub(super) fn set_clock(&mut self, set: impl FnOnce(Timestamp) -> Timestamp) {
+        self.now.wall = set(self.now.wall);
+        self.step(Input::ClockJumped);
+        self.run_until_idle();
+    }
+
     fn due_event(&mut self) -> Option<RuntimeEvent> {
         let entry = self.pending.first_entry()?;
         (entry.key().0 <= self.now.mono).then(|| entry.remove())

@@ -78,3 +78,16 @@ fn tokens_and_volumes_are_there_before_a_sandbox_that_takes_its_time() {
     assert_eq!(h.running(), 0);
     assert_eq!(h.volume("access"), ["token=token 1 of web for 1000 s"]);
 }
+
+#[test]
+fn a_token_is_replaced_after_a_sleep_and_after_the_clock_was_set_back() {
+    let mut h = Harness::with_tokens();
+    h.apply(pod_with_token(1000));
+    h.run_until_idle();
+    h.set_clock(|now| now + secs(700));
+    assert_eq!(h.volume("access"), ["token=token 1 of web for 1000 s"]);
+    h.advance(secs(100));
+    assert_eq!(h.volume("access"), ["token=token 2 of web for 1000 s"]);
+    h.set_clock(|now| now - secs(7200));
+    assert_eq!(h.volume("access"), ["token=token 3 of web for 1000 s"]);
+}

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use coracle_runtime::{Connecting, ConnectingHttp, ContainerId, LogStream, Resolving, RuntimeEvent};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{Empty, StreamBody};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioExecutor;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -71,8 +72,12 @@ fn client(servers: &Arc<Servers>) -> HttpClient {
 }
 
 async fn fetch(client: &HttpClient, uri: &str, options: RequestOptions) -> String {
+    send(client, Request::get(uri), options).await
+}
+
+async fn send(client: &HttpClient, request: http::request::Builder, options: RequestOptions) -> String {
     let body = Empty::new().map_err(Error::from).boxed_unsync();
-    let request = Request::get(uri).header(header::HOST, "as wasmtime sets it").body(body).unwrap();
+    let request = request.header(header::HOST, "as wasmtime sets it").body(body).unwrap();
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let text = match client.send(request, options, permit).await {
         Ok(response) => match response.into_body().collect().await {
@@ -101,6 +106,20 @@ async fn a_client_reuses_its_own_connections_until_they_were_idle_for_long() {
     }
     sleep(2 * IDLE_TIME + SECOND).await;
     assert_eq!(Arc::strong_count(&servers.open) - 1, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn grpc_without_tls_takes_http2_and_other_requests_to_its_host_do_not() {
+    let client = client(&Arc::default());
+    for (content_type, wanted) in [
+        ("application/grpc", "1 HTTP/2.0"),
+        ("application/grpc-web", "2 HTTP/1.1"),
+        ("application/grpc+proto", "1 HTTP/2.0"),
+    ] {
+        let request = Request::post("http://outside/").header(header::CONTENT_TYPE, content_type);
+        let answer = send(&client, request, RequestOptions::default()).await;
+        assert!(answer.starts_with(wanted), "{content_type}: {answer}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,7 +118,7 @@ async fn fetch(authority: &str) -> Result<u16, ErrorCode> {
     let (_, trailers) = wit_future::new(|| Ok(None));
     let (request, _) = Request::new(Fields::new(), None, trailers, None);
     request.set_scheme(Some(&Scheme::Http)).unwrap();
-    request.set_authority(Some(authority)).unwrap();
+    request.set_authority(Some(authority).filter(|named| !named.is_empty())).unwrap();
     request.set_path_with_query(Some("/count")).unwrap();
     Ok(client::send(request).await?.get_status_code())
 }

@@ -1,0 +1,217 @@
+//! The stand-in for kube-apiserver: a cluster in memory, configured by that server's flags. `docs/envtest.md` lists them.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use coracle::api::Registry;
+use coracle::program::{Components, ProgramOptions as _, StandIn};
+use coracle::{AuditOptions, Cluster, ClusterBuilder};
+
+use super::flags::{Flags, refusal};
+use super::{Options, etcd};
+use crate::descriptions;
+use crate::terminal::interrupted;
+
+/// The flags about logs, tuning, and the way to etcd. The public key of tokens follows from the private one.
+const HARMLESS: &[&str] = &[
+    "advertise-address",
+    "alsologtostderr",
+    "audit-log-maxage",
+    "audit-log-maxbackup",
+    "audit-log-maxsize",
+    "contention-profiling",
+    "default-watch-cache-size",
+    "enable-priority-and-fairness",
+    "etcd-",
+    "external-hostname",
+    "insecure-bind-address",
+    "log-",
+    "logging-format",
+    "logtostderr",
+    "max-mutating-requests-inflight",
+    "max-requests-inflight",
+    "profiling",
+    "service-account-key-file",
+    "shutdown-",
+    "storage-backend",
+    "storage-media-type",
+    "v",
+    "vmodule",
+    "watch-cache",
+    "watch-cache-sizes",
+];
+
+/// Kubernetes' default admission plugins, except `ServiceAccount`. Coracle cannot turn them off.
+const PLUGINS: &[&str] = &[
+    "CertificateApproval",
+    "CertificateSigning",
+    "CertificateSubjectRestriction",
+    "DefaultIngressClass",
+    "DefaultStorageClass",
+    "DefaultTolerationSeconds",
+    "LimitRanger",
+    "MutatingAdmissionPolicy",
+    "MutatingAdmissionWebhook",
+    "NamespaceLifecycle",
+    "PersistentVolumeClaimResize",
+    "PodSecurity",
+    "PodTopologyLabels",
+    "Priority",
+    "ResourceQuota",
+    "RuntimeClass",
+    "StorageObjectInUseProtection",
+    "TaintNodesByCondition",
+    "ValidatingAdmissionPolicy",
+    "ValidatingAdmissionWebhook",
+];
+
+pub(super) async fn run(mut flags: Flags, options: &Options) -> Result<()> {
+    let stores = flags.list("etcd-servers");
+    let builder = configure(flags, options, |path| {
+        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    })?;
+    if let Some(url) = stores.first() {
+        etcd::claim(url).await?;
+    }
+    let cluster = builder.descriptions(descriptions::text).start().await?;
+    tokio::select! {
+        () = interrupted() => {}
+        () = cluster.stopped() => {}
+    }
+    let failure = cluster.failure().map(str::to_owned);
+    cluster.shutdown().await;
+    failure.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
+}
+
+fn configure(mut flags: Flags, options: &Options, read: impl Fn(&Path) -> Result<String>) -> Result<ClusterBuilder> {
+    let address: Option<IpAddr> = flags.read("bind-address", "an IP address", |text| text.parse().ok())?;
+    let port = flags.read("secure-port", "a port above 0", |text| text.parse().ok().filter(|port| *port > 0))?;
+    let listen = SocketAddr::new(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port.unwrap_or(6443));
+    let mut builder = Cluster::builder().nodes(0).fake_nodes(options.fake_nodes.unwrap_or(0)).listen(listen);
+    check_fixed(&mut flags)?;
+
+    let mut components = Components { controllers: options.controllers, service_account_admission: true };
+    for plugin in flags.list("enable-admission-plugins") {
+        if plugin == "DenyServiceExternalIPs" {
+            builder = builder.deny_service_external_ips(true);
+        } else if plugin != "ServiceAccount" && !PLUGINS.contains(&plugin.as_str()) {
+            return Err(refusal("enable-admission-plugins", &plugin, "Coracle lacks this plugin"));
+        }
+    }
+    for plugin in flags.list("disable-admission-plugins") {
+        components.service_account_admission &= plugin != "ServiceAccount";
+        if PLUGINS.contains(&plugin.as_str()) && !options.ignore_flag.contains(&plugin) {
+            // Ignoring the whole flag would turn `ServiceAccount` on.
+            bail!(
+                "--disable-admission-plugins={plugin} is not supported: Coracle always runs this plugin. \
+                 To run with it, give `coracle envtest` the option --ignore-flag {plugin}"
+            );
+        }
+    }
+
+    let policy = flags.one("audit-policy-file");
+    // kube-apiserver, too, writes no audit log without a policy.
+    if let Some((file, policy)) = flags.one("audit-log-path").zip(policy) {
+        if file == "-" {
+            return Err(refusal("audit-log-path", &file, "Coracle needs a file"));
+        }
+        let mut audit = AuditOptions::new(file);
+        audit.policy = Some(read(policy.as_ref())?);
+        builder = builder.audit(audit);
+    }
+
+    let folder = flags.one("cert-dir").map(PathBuf::from);
+    let mut file = |flag: &str, usual: Option<&str>| {
+        let path = flags.one(flag).map(PathBuf::from).or_else(|| Some(folder.as_ref()?.join(usual?)));
+        path.map(|path| read(&path)).transpose()
+    };
+    let missing = "the server needs a certificate: give --cert-dir, or --tls-cert-file and --tls-private-key-file";
+    let stand_in = StandIn {
+        certificate: file("tls-cert-file", Some("apiserver.crt"))?.context(missing)?,
+        key: file("tls-private-key-file", Some("apiserver.key"))?.context(missing)?,
+        client_authorities: file("client-ca-file", None)?,
+        token_key: file("service-account-signing-key-file", None)?,
+        // The first issuer signs, and further ones only verify.
+        issuer: flags.all("service-account-issuer").into_iter().next(),
+        service_range: flags.read("service-cluster-ip-range", "one IPv4 range of /12 to /27", service_range)?,
+        node_ports: flags.read("service-node-port-range", "a range such as 30000-32767", node_ports)?,
+        components,
+    };
+    flags.finish(HARMLESS)?;
+    Ok(builder.stand_in(stand_in))
+}
+
+/// Takes the flags of which Coracle follows only some values.
+fn check_fixed(flags: &mut Flags) -> Result<()> {
+    for (name, value) in [("allow-privileged", "true"), ("anonymous-auth", "true"), ("insecure-port", "0")] {
+        flags.read(name, value, |text| (text == value).then_some(()))?;
+    }
+    let modes = flags.list("authorization-mode");
+    if !modes.is_empty() && !modes.iter().filter(|mode| *mode != "Node").eq(["RBAC"]) {
+        return Err(refusal("authorization-mode", &modes.join(","), "Coracle needs RBAC or Node,RBAC"));
+    }
+    for setting in flags.list("runtime-config") {
+        let (name, value) = setting.split_once('=').unwrap_or((&setting, "true"));
+        let is_served = Registry::builtin().group_versions().into_iter().any(|version| version.to_string() == name);
+        // A name such as `api/all` or a single resource is no version.
+        let is_version = name.rsplit('/').next().is_some_and(|last| last.starts_with('v')) && !name.starts_with("api/");
+        if !is_version || value.parse() != Ok(is_served) {
+            return Err(refusal("runtime-config", &setting, "Coracle serves a fixed set of API versions"));
+        }
+    }
+    Ok(())
+}
+
+fn service_range(text: &str) -> Option<(Ipv4Addr, u8)> {
+    let (address, prefix) = text.split_once('/')?;
+    let prefix = prefix.parse().ok().filter(|prefix| (12..=27).contains(prefix))?;
+    Some((address.parse::<Ipv4Addr>().ok()? & Ipv4Addr::from(u32::MAX << (32 - prefix)), prefix))
+}
+
+fn node_ports(text: &str) -> Option<(u16, u16)> {
+    let (low, high) = text.split_once('-')?;
+    Some((low.parse().ok()?, high.parse().ok()?)).filter(|(low, high)| (1..=*high).contains(low))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::flags::tests::flags;
+    use super::*;
+
+    fn configured(line: &str) -> Result<ClusterBuilder> {
+        configure(flags(&format!("--cert-dir=. {line}")), &Options::default(), |_| Ok(String::new()))
+    }
+
+    #[test]
+    fn flags_that_ask_for_what_coracle_does_anyway_are_accepted() {
+        for line in [
+            "--authorization-mode=Node,RBAC --allow-privileged --insecure-port=0 --v=4 --feature-gates=",
+            "--enable-admission-plugins=ValidatingAdmissionWebhook --disable-admission-plugins=AlwaysPullImages",
+            "--runtime-config=apps/v1=true,batch/v2alpha1=false",
+        ] {
+            configured(line).expect(line);
+        }
+    }
+
+    #[test]
+    fn a_flag_that_would_change_the_results_is_refused_by_name() {
+        for line in [
+            "--feature-gates=Anything=true",
+            "--authorization-mode=AlwaysAllow",
+            "--authorization-mode=Node",
+            "--allow-privileged=false",
+            "--insecure-port=8080",
+            "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
+            "--disable-admission-plugins=ResourceQuota",
+            "--runtime-config=api/all=true",
+            "--runtime-config=api/beta=false",
+            "--runtime-config=apps/v1=false",
+            "--service-cluster-ip-range=10.0.0.0/24,fd00::/112",
+            "--service-node-port-range=9-1",
+        ] {
+            let error = configured(line).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("{line} is not supported")), "{error}");
+        }
+    }
+}

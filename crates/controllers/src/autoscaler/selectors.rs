@@ -1,0 +1,57 @@
+//! The pod selector of each autoscaler's target, as of its last round. Two autoscalers of one pod would scale by each other's load.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coracle_api::selector::Operator;
+use coracle_api::{LabelSelector, ObjectKey};
+
+use crate::PodIndex;
+
+/// A namespace, and a label's key and value. An empty key stands for every pod.
+type Label = (Arc<str>, String, String);
+
+#[derive(Debug, Default)]
+pub(super) struct Selectors {
+    of: BTreeMap<ObjectKey, LabelSelector>,
+    /// Each autoscaler is under one label that its selector needs, so that a round does not try all selectors of a namespace.
+    by_label: BTreeMap<Label, BTreeSet<ObjectKey>>,
+    filed_under: BTreeMap<ObjectKey, Label>,
+}
+
+impl Selectors {
+    /// Records an autoscaler's selector, or that it has none.
+    pub(super) fn set(&mut self, autoscaler: &ObjectKey, selector: Option<&LabelSelector>) {
+        if self.of.get(autoscaler) == selector {
+            return;
+        }
+        self.of.remove(autoscaler);
+        if let Some(label) = self.filed_under.remove(autoscaler)
+            && self.by_label.get_mut(&label).is_some_and(|filed| filed.remove(autoscaler) && filed.is_empty())
+        {
+            self.by_label.remove(&label);
+        }
+        let Some(selector) = selector else { return };
+        let label = |key: &str, value: &str| (Arc::clone(&autoscaler.namespace), key.to_owned(), value.to_owned());
+        let needed = selector.requirements.iter().filter(|one| one.operator == Operator::In && one.values.len() == 1);
+        let rarest = needed
+            .map(|one| label(&one.key, &one.values[0]))
+            .min_by_key(|label| self.by_label.get(label).map_or(0, BTreeSet::len))
+            .unwrap_or_else(|| label("", ""));
+        self.by_label.entry(rarest.clone()).or_default().insert(autoscaler.clone());
+        self.filed_under.insert(autoscaler.clone(), rarest);
+        self.of.insert(autoscaler.clone(), selector.clone());
+    }
+
+    /// Another autoscaler that selects one of this one's pods.
+    pub(super) fn rival(&self, pods: &PodIndex, autoscaler: &ObjectKey) -> Option<&ObjectKey> {
+        let namespace = &autoscaler.namespace;
+        pods.label_sets(namespace, self.of.get(autoscaler)?).find_map(|labels| {
+            let pairs =
+                labels.iter().map(|(key, value)| (key.clone(), value.clone())).chain([(String::new(), String::new())]);
+            let mut others =
+                pairs.filter_map(|(key, value)| self.by_label.get(&(Arc::clone(namespace), key, value))).flatten();
+            others.find(|other| *other != autoscaler && self.of[*other].matches(labels))
+        })
+    }
+}

@@ -1,0 +1,154 @@
+//! Faults of the cluster itself: cut links, failed nodes, a wall clock that jumps, and pods that go or crash.
+
+use std::time::SystemTime;
+
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::{Method, ObjectKey, Request, Status, UserInfo};
+use coracle_base::Timestamp;
+use coracle_engine::NodeSetInput;
+use coracle_runtime::{ContainerId, FAKE_NODE_ANNOTATION};
+use serde_json::{Value, json};
+
+use super::{Cluster, ClusterResult, UNBROKEN};
+use crate::node::News;
+use crate::{Error, ErrorKind};
+
+impl Cluster {
+    /// Drops all messages between two members, until [`Self::repair`]. Clients and the traffic of pods still reach both.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use coracle::{Cluster, ClusterClock};
+    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// cluster.member(3).lead().await?;
+    /// cluster.partition(3, 1);
+    /// cluster.partition(3, 2);
+    /// tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    /// assert!(!cluster.member(3).is_leader());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// When this process has no such member, or both are the same.
+    #[track_caller]
+    pub fn partition(&self, one: u64, other: u64) {
+        self.set_link(one, other, false);
+        self.set_link(other, one, false);
+    }
+
+    /// Drops the messages from one member to another, and delivers those of the other direction. It panics as [`Self::partition`] does.
+    #[track_caller]
+    pub fn partition_oneway(&self, from: u64, to: u64) {
+        self.set_link(from, to, false);
+    }
+
+    /// Delivers the messages between two members again, in both directions. It panics as [`Self::partition`] does.
+    #[track_caller]
+    pub fn repair(&self, one: u64, other: u64) {
+        self.set_link(one, other, true);
+        self.set_link(other, one, true);
+    }
+
+    #[track_caller]
+    fn set_link(&self, from: u64, to: u64, delivers: bool) {
+        assert!(from != to, "member {from} has no link to itself");
+        self.process.peers.set_link(self.member(from).id, self.member(to).id, delivers);
+    }
+
+    /// Sets the cluster's wall clock, forward or back. Timers keep their durations, and the clocks of WebAssembly guests do not move.
+    ///
+    /// # Errors
+    ///
+    /// Without [`crate::ClusterClock::Virtual`], and for a time before 1970 or after 2200.
+    pub fn set_time(&self, time: SystemTime) -> ClusterResult<()> {
+        const SECONDS_UNTIL_2200: u64 = 7_258_118_400;
+        let since =
+            time.duration_since(SystemTime::UNIX_EPOCH).ok().filter(|since| since.as_secs() < SECONDS_UNTIL_2200);
+        let since = since.ok_or_else(|| Error::new(ErrorKind::Invalid, "the time must lie between 1970 and 2200"))?;
+        if !self.process.clock.set_wall(Timestamp::EPOCH + since) {
+            return Err(Error::new(ErrorKind::Invalid, "only a virtual clock can be set"));
+        }
+        // Each member steps, and quiescent ones wake.
+        self.process.peers.links_changed();
+        Ok(())
+    }
+
+    /// Silences a fake node, until [`Self::recover_node`]. After its grace the cluster taints it, and later replaces its pods.
+    ///
+    /// # Errors
+    ///
+    /// When there is no such node, or it is a member's own. That one fails with [`super::ClusterMember::kill`].
+    pub async fn fail_node(&self, name: &str) -> ClusterResult<()> {
+        self.mark_node(name, "failed").await
+    }
+
+    /// Lets a failed fake node report again. It has the errors of [`Self::fail_node`].
+    pub async fn recover_node(&self, name: &str) -> ClusterResult<()> {
+        self.mark_node(name, "fake").await
+    }
+
+    async fn mark_node(&self, name: &str, mark: &str) -> ClusterResult<()> {
+        let node = self.object(&ObjectKey::new(NODES, "", name))?;
+        if node["metadata"]["annotations"][FAKE_NODE_ANNOTATION].is_null() {
+            return Err(Error::new(ErrorKind::Invalid, format!("node {name} is not fake; kill its member instead")));
+        }
+        let patch = Request::new(Method::Patch, format!("/api/v1/nodes/{name}"), UserInfo::default());
+        let patch = patch.json(json!({"metadata": {"annotations": {FAKE_NODE_ANNOTATION: mark}}}));
+        self.write(patch.content_type("application/merge-patch+json")).await
+    }
+
+    /// Evicts a pod as `kubectl drain` does. Name it as `web`, or with a namespace as `shop/web`.
+    ///
+    /// # Errors
+    ///
+    /// When there is no such pod, or a disruption budget refuses.
+    pub async fn evict_pod(&self, pod: &str) -> ClusterResult<()> {
+        let ObjectKey { namespace, name, .. } = pod_key(pod);
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction");
+        let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
+        self.write(Request::new(Method::Post, path, UserInfo::default()).json(eviction)).await
+    }
+
+    /// Kills the running containers of a pod, which exit with code 137. The pod's restart policy decides what follows.
+    ///
+    /// # Errors
+    ///
+    /// When there is no such pod, it runs no container, or its node is on another machine.
+    pub fn crash_pod(&self, pod: &str) -> ClusterResult<()> {
+        let object = self.object(&pod_key(pod))?;
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let statuses = ["initContainerStatuses", "containerStatuses"].map(|list| object["status"][list].as_array());
+        let running = statuses.into_iter().flatten().flatten().filter(|status| status["state"]["running"].is_object());
+        let id = |status: &Value| ContainerId {
+            pod: text(&object["metadata"]["uid"]).as_str().into(),
+            container: text(&status["name"]),
+            instance: status["restartCount"].as_u64().unwrap_or_default() as u32,
+        };
+        let (containers, node): (Vec<_>, _) = (running.map(id).collect(), text(&object["spec"]["nodeName"]));
+        if containers.is_empty() || self.process.peers.elsewhere(&node).is_some() {
+            return Err(Error::new(ErrorKind::Invalid, format!("pod {pod} runs no container in this process")));
+        }
+        for nodes in self.members.read().expect(UNBROKEN).values().filter_map(|member| member.nodes.as_ref()) {
+            for container in &containers {
+                let _ = nodes.send(News::Input(NodeSetInput::Kill(node.as_str().into(), container.clone())));
+            }
+        }
+        Ok(())
+    }
+
+    fn object(&self, key: &ObjectKey) -> ClusterResult<Value> {
+        let found = self.server().replica.view().object(key).map(|object| object.value(None));
+        found.ok_or_else(|| Status::not_found(&key.resource, &key.name).into())
+    }
+
+    async fn write(&self, request: Request) -> ClusterResult<()> {
+        self.request(request).await.failure().map_or(Ok(()), |status| Err(status.into()))
+    }
+}
+
+fn pod_key(pod: &str) -> ObjectKey {
+    let (namespace, name) = pod.split_once('/').unwrap_or(("default", pod));
+    ObjectKey::new(PODS, namespace, name)
+}

@@ -1,0 +1,180 @@
+//! An object as a flat list of fields, without what differs between any two runs: uids, times, generated names and addresses.
+
+use std::collections::BTreeMap;
+
+use coracle_api::resources::{PODS, SERVICES};
+use coracle_api::{Fields, Object, ObjectKey};
+use coracle_store::View;
+use serde_json::Value;
+
+/// Fields that count writes or restarts, or that the cluster assigns by chance or in order of arrival.
+const ASSIGNED: [&str; 19] = [
+    "clusterIP",
+    "clusterIPs",
+    "collisionCount",
+    "containerID",
+    "deployment.kubernetes.io/revision",
+    "deprecated.daemonset.template.generation",
+    "generation",
+    "healthCheckNodePort",
+    "hostIP",
+    "hostIPs",
+    "lastState",
+    "managedFields",
+    "nodeName",
+    "nodePort",
+    "observedGeneration",
+    "podIP",
+    "podIPs",
+    "resourceVersion",
+    "restartCount",
+];
+/// The characters that the API server appends to a `generateName`.
+const SUFFIX_BYTES: usize = 5;
+
+/// The values of an object as JSON, by paths such as `spec.containers[web].image`.
+pub(super) type Flat = BTreeMap<String, String>;
+
+/// `Secret keys`, with the namespace unless that is `default`.
+pub(super) fn describe(view: &View, key: &ObjectKey) -> String {
+    let registry = view.registry();
+    let kind = registry.by_group_resource(&key.resource).map_or(&key.resource.resource, |resource| &resource.gvk.kind);
+    match &*key.namespace {
+        "" | "default" => format!("{kind} {}", key.name),
+        namespace => format!("{kind} {namespace}/{}", key.name),
+    }
+}
+
+/// The name of an object with `*` for its generated part; `None` if no part is generated.
+pub(super) fn pattern(object: &Object) -> Option<String> {
+    const PREFIX: Fields = Fields::Only(&[("metadata", Fields::Only(&[("generateName", Fields::All)]))]);
+    let fields = object.fields(PREFIX);
+    let prefix = fields["metadata"]["generateName"].as_str()?;
+    // A StatefulSet's pods have a `generateName` too, but their names end in ordinals.
+    (object.key().name.len() >= (prefix.len() + SUFFIX_BYTES).min(63)).then(|| format!("{prefix}*"))
+}
+
+/// The generated names and the addresses of one state, each with the text that stands for it.
+#[derive(Default)]
+pub(super) struct Placeholders(Vec<(String, String)>);
+
+impl Placeholders {
+    pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object>) -> Self {
+        const ADDRESSES: Fields = Fields::Only(&[
+            ("spec", Fields::Only(&[("clusterIP", Fields::All)])),
+            ("status", Fields::Only(&[("podIP", Fields::All)])),
+        ]);
+        let mut texts = Vec::new();
+        for object in objects {
+            texts.extend(pattern(object).map(|pattern| (object.key().name.to_string(), pattern)));
+            if [PODS, SERVICES].contains(&object.key().resource) {
+                let fields = object.fields(ADDRESSES);
+                let address = fields["spec"]["clusterIP"].as_str().or(fields["status"]["podIP"].as_str());
+                texts.extend(address.filter(|text| text.contains('.')).map(|text| (text.into(), "<address>".into())));
+            }
+        }
+        Self(texts)
+    }
+
+    /// A text with a placeholder for each uid, time, generated name and address.
+    pub(super) fn replace(&self, text: &str) -> String {
+        let (mut replaced, mut rest, mut is_in_word) = (String::with_capacity(text.len()), text, false);
+        while let Some(first) = rest.chars().next() {
+            if let Some((length, placeholder)) = (!is_in_word).then(|| self.at_start(rest)).flatten() {
+                replaced.push_str(placeholder);
+                rest = &rest[length..];
+            } else {
+                replaced.push(first);
+                (rest, is_in_word) = (&rest[first.len_utf8()..], first.is_ascii_alphanumeric());
+            }
+        }
+        replaced
+    }
+
+    /// The length and the placeholder of what a text begins with.
+    fn at_start(&self, text: &str) -> Option<(usize, &str)> {
+        let has_form = |at: usize, form: &str| {
+            let fits = |(wanted, found): (u8, u8)| match wanted {
+                b'#' => found.is_ascii_digit(),
+                b'%' => found.is_ascii_hexdigit(),
+                b'?' => found.is_ascii_alphanumeric(),
+                _ => wanted == found,
+            };
+            let found = text.as_bytes().get(at..at + form.len())?;
+            form.bytes().zip(found.iter().copied()).all(fits).then_some(at + form.len())
+        };
+        if let Some(length) = has_form(0, "%%%%%%%%-%%%%-%%%%-%%%%-%%%%%%%%%%%%") {
+            return Some((length, "<uid>"));
+        }
+        if let Some(mut length) = has_form(0, "####-##-##T##:##:##").or_else(|| has_form(0, "####-##-## ##:##:##")) {
+            if has_form(length, ".#").is_some() {
+                length += 1 + text[length + 1..].bytes().take_while(u8::is_ascii_digit).count();
+            }
+            let zone = ["Z", "+##:##", "-##:##"].iter().find_map(|zone| has_form(length, zone));
+            return Some((zone.unwrap_or(length), "<time>"));
+        }
+        if let Some(length) = has_form(0, "kube-api-access-?????") {
+            return Some((length, "kube-api-access-*"));
+        }
+        let begins = |word: &str| {
+            text.strip_prefix(word).is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
+        };
+        self.0.iter().find(|(word, _)| begins(word)).map(|(word, placeholder)| (word.len(), placeholder.as_str()))
+    }
+
+    /// The fields of an object.
+    pub(super) fn flatten(&self, object: &Object) -> Flat {
+        const WANTED: Fields = Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
+        let mut flat = Flat::new();
+        self.add(&object.fields(WANTED), "", &mut flat);
+        flat
+    }
+
+    fn add(&self, value: &Value, path: &str, flat: &mut Flat) {
+        match value {
+            Value::Null => {}
+            Value::Object(fields) => {
+                for (name, value) in
+                    fields.iter().filter(|(name, _)| path == "data" || !ASSIGNED.contains(&name.as_str()))
+                {
+                    let dot = if path.is_empty() { "" } else { "." };
+                    self.add(value, &format!("{path}{dot}{}", self.replace(name)), flat);
+                }
+            }
+            // Finalizers and conditions are in the order of their arrival, and so may be any list of named items.
+            Value::Array(items) if path == "metadata.finalizers" => {
+                let mut names: Vec<_> = items.iter().filter_map(Value::as_str).collect();
+                names.sort_unstable();
+                flat.extend((!names.is_empty()).then(|| (path.to_owned(), format!("{names:?}"))));
+            }
+            Value::Array(items) => {
+                let key = if path.ends_with("conditions") { "type" } else { "name" };
+                let mut seen = BTreeMap::<String, usize>::new();
+                for (index, item) in items.iter().enumerate() {
+                    let name = item[key].as_str().map_or_else(|| index.to_string(), |name| self.replace(name));
+                    let count = seen.entry(name.clone()).and_modify(|count| *count += 1).or_insert(1);
+                    let number = if *count > 1 { format!(" #{count}") } else { String::new() };
+                    self.add(item, &format!("{path}[{name}{number}]"), flat);
+                }
+            }
+            Value::String(text) => drop(flat.insert(path.to_owned(), format!("{:?}", self.replace(text)))),
+            other => drop(flat.insert(path.to_owned(), other.to_string())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uids_times_names_and_addresses_are_replaced_inside_texts_but_not_inside_words() {
+        let known =
+            [("web-x7k2p", "web-*"), ("10.0.0.1", "<address>")].map(|(text, stands)| (text.into(), stands.into()));
+        let text = "pvc-0b0e1a6c-1c2d-4e5f-8a9b-0c1d2e3f4a5b é 2026-01-01T00:00:10.25+01:00, web-x7k2p.web at 10.0.0.1:80, not 10.0.0.12";
+        assert_eq!(
+            Placeholders(known.into()).replace(text),
+            "pvc-<uid> é <time>, web-*.web at <address>:80, not 10.0.0.12"
+        );
+    }
+}

@@ -1,0 +1,183 @@
+//! The search's checks, its false alarms and its refusals, each with a small controller. `examples/search_test.rs` has a whole operator.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use coracle::{Cluster, Effect, Search};
+use futures_util::StreamExt as _;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::runtime::controller::{Action, Controller};
+use kube::runtime::watcher::Config;
+use kube::{Api, Client, Resource as _, ResourceExt as _};
+use serde_json::{Value, json};
+
+const INPUT: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {input: 'yes'}}}";
+
+/// A search of one step, for a controller of labelled ConfigMaps that repeats a failed reconcile.
+fn search<F>(reconcile: impl Fn(Arc<ConfigMap>, Client) -> F + Clone + Send + Sync + 'static) -> Search
+where
+    F: Future<Output = kube::Result<()>> + Send + 'static,
+{
+    let controller = move |client: Client| {
+        let reconcile = reconcile.clone();
+        let reconcile = move |map, client: Arc<Client>| {
+            let done = reconcile(map, (*client).clone());
+            async { done.await.map(|()| Action::await_change()) }
+        };
+        Controller::new(Api::all(client.clone()), Config::default().labels("input"))
+            .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(20)), Arc::new(client))
+            .for_each(async |_| ())
+    };
+    Search::new(Cluster::builder(), controller).quiet_period(Duration::from_secs(30)).apply(INPUT)
+}
+
+async fn create(client: &Client, secret: Value) -> kube::Result<()> {
+    let secrets = Api::<Secret>::default_namespaced(client.clone());
+    match secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        created => created.map(drop),
+    }
+}
+
+async fn patch(client: Client, map: &ConfigMap, patch: Value) -> kube::Result<()> {
+    Api::<ConfigMap>::default_namespaced(client)
+        .patch(&map.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+        .await
+        .map(drop)
+}
+
+async fn ownerless_key(_: Arc<ConfigMap>, client: Client) -> kube::Result<()> {
+    create(&client, json!({"metadata": {"name": "key"}})).await
+}
+
+#[test]
+fn a_retry_that_creates_a_second_object_is_reported_and_one_line_replays_it() {
+    let duplicates = || {
+        search(async |_, client| create(&client, json!({"metadata": {"generateName": "key-"}})).await)
+            .filter(|fault| fault.effect() != Effect::Crash)
+    };
+    let report = duplicates().run().unwrap_err().to_string();
+    for part in [
+        "The controller fails when the answer to `create secrets` is lost.",
+        "After step 1, apply ConfigMap a:\n  Secret key-* matches 2 objects, but 1 without the fault\n",
+        "`create secrets` happens 2 times with the fault, and once without",
+        "<-- FAULT: carried out, but the connection breaks",
+    ] {
+        assert!(report.contains(part), "{report}");
+    }
+    let plan = report.split("CORACLE_REPLAY='").nth(1).unwrap().split('\'').next().unwrap();
+    assert_eq!(duplicates().replay(plan).run().unwrap_err().to_string(), report);
+    assert_eq!(search(ownerless_key).replay(plan).run().unwrap().runs, 1);
+    let never = duplicates().replay(r#"[{"effect": "crash", "nth": 9}]"#).run().unwrap_err();
+    assert!(never.to_string().contains("never happens"), "{never}");
+}
+
+#[test]
+fn random_names_and_values_times_and_late_retries_are_no_alarm() {
+    static DRAWN: AtomicU64 = AtomicU64::new(0);
+    let summary = search(async |map, client| {
+        let secrets = Api::<Secret>::default_namespaced(client.clone()).list(&ListParams::default()).await?;
+        if secrets.items.is_empty() {
+            let drawn = DRAWN.fetch_add(1, Ordering::Relaxed);
+            let metadata = json!({"name": format!("key{drawn}"), "ownerReferences": [map.owner_ref(&())]});
+            create(&client, json!({"metadata": metadata, "stringData": {"password": drawn.to_string()}})).await?;
+        }
+        patch(client, &map, json!({"data": {"since": map.creation_timestamp(), "owner": map.uid()}})).await
+    });
+    let summary = summary.delete(INPUT).run().unwrap();
+    assert!(summary.runs > 10 && summary.void == 0, "{summary}");
+}
+
+#[test]
+fn an_object_without_an_owner_and_a_finalizer_that_stays_need_no_fault() {
+    let left = search(ownerless_key).delete(INPUT).run().unwrap_err();
+    assert!(left.plan().is_empty() && left.problems()[0].starts_with("Secret key is left behind"), "{left}");
+    search(ownerless_key).delete(INPUT).ignore("secret/key").filter(|_| false).run().unwrap();
+
+    let holds = search(async |map, client| {
+        patch(client, &map, json!({"metadata": {"finalizers": ["example.com/hold"]}})).await
+    });
+    let held = holds.delete(INPUT).run().unwrap_err();
+    assert_eq!(
+        held.problems(),
+        [r#"ConfigMap a is never deleted, because it keeps the finalizers ["example.com/hold"]"#]
+    );
+}
+
+#[test]
+fn a_controller_that_triggers_itself_never_becomes_quiet() {
+    let echoes =
+        search(async |map, client| patch(client, &map, json!({"data": {"seen": map.resource_version()}})).await);
+    let failure = echoes.run().unwrap_err();
+    assert!(failure.problems()[0].ends_with("without a pause; ConfigMap a changes in data.seen"), "{failure}");
+    assert!(failure.to_string().lines().count() < 40, "{failure}");
+}
+
+#[test]
+fn only_a_continuous_invariant_sees_a_passing_state() {
+    let marks_first = || {
+        search(async |map, client| {
+            patch(client.clone(), &map, json!({"data": {"done": "yes"}})).await?;
+            ownerless_key(map, client).await
+        })
+    };
+    let holds = |objects: &coracle::Objects<'_>| {
+        objects.get::<ConfigMap>("a").is_none_or(|map| map.data.is_none()) || objects.get::<Secret>("key").is_some()
+    };
+    marks_first().invariant("done has a key", holds).filter(|fault| fault.effect() == Effect::Crash).run().unwrap();
+    let failure = marks_first().always("done has a key", holds).run().unwrap_err();
+    assert_eq!(failure.problems(), [r#"the invariant "done has a key" does not hold"#]);
+    let failure = marks_first().invariant("no key", |objects| objects.list::<Secret>().is_empty()).run().unwrap_err();
+    assert_eq!(failure.problems(), [r#"the invariant "no key" does not hold"#]);
+}
+
+#[test]
+fn a_bug_in_the_path_of_a_retry_needs_a_pair() {
+    let tries_twice = || {
+        let reconcile = async |map: Arc<ConfigMap>, client: Client| {
+            for name in ["one", "two"] {
+                let secret = || json!({"metadata": {"name": name, "ownerReferences": [map.owner_ref(&())]}});
+                if create(&client, secret()).await.is_err() {
+                    // This path drops the error of the second write.
+                    if create(&client, secret()).await.is_ok() && name == "one" {
+                        let _ = create(
+                            &client,
+                            json!({"metadata": {"name": "two", "ownerReferences": [map.owner_ref(&())]}}),
+                        )
+                        .await;
+                    }
+                    break;
+                }
+            }
+            Ok(())
+        };
+        search(reconcile).filter(|fault| fault.effect() == Effect::Error)
+    };
+    assert_eq!(tries_twice().run().unwrap().runs, 2);
+    let failure = tries_twice().pairs(1).run().unwrap_err();
+    assert!(failure.plan().len() == 2 && failure.problems() == ["Secret two is missing"], "{failure}");
+}
+
+#[test]
+fn a_step_that_needs_the_work_of_a_held_controller_is_no_alarm() {
+    let reads = search(ownerless_key).step("read the key", async |cluster| {
+        Api::<Secret>::default_namespaced(cluster.client()).get("key").await?;
+        Ok(())
+    });
+    assert_eq!(reads.filter(|fault| fault.effect() == Effect::Lag).run().unwrap().void, 1);
+    let fails = search(ownerless_key).step("evict", async |cluster| Ok(cluster.evict_pod("web").await?));
+    assert_eq!(fails.run().unwrap_err().problems(), [r#"the step fails: pods "web" not found"#]);
+}
+
+#[test]
+fn a_search_that_could_prove_nothing_is_refused() {
+    let refusal = |search: Search| search.run().unwrap_err().to_string();
+    assert!(refusal(search(async |_, _| Ok(()))).contains("writes nothing"));
+    assert!(refusal(search(ownerless_key).apply("kind: [")).contains("line 1"));
+    assert!(refusal(search(ownerless_key).ignore("secrest")).contains("\"secrest\""));
+    assert!(refusal(search(ownerless_key).replay("crash")).contains("no list of faults"));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    assert!(runtime.block_on(async { refusal(search(ownerless_key)) }).contains("#[test]"));
+}

@@ -1,0 +1,116 @@
+//! Quiescence: an idle group stops its heartbeats and its timers, as CockroachDB's and TiKV's groups do.
+//!
+//! Heartbeats only detect failures, so a driver that reports every failure itself needs none ([`super::Config::quiesce`]).
+//! The leader marks its last heartbeat. From then on no ticks pass, as if each further heartbeat had arrived in time.
+//! Safety does not depend on this, because neither reads nor writes rely on time.
+
+use std::time::Duration;
+
+use coracle_base::{Instant, Now};
+use raft::eraftpb::MessageType;
+
+use super::election::QUORUM_WAIT;
+use super::{Member, MemberId, Output, Standing};
+use crate::Message;
+
+/// Whether a member is quiescent, and from when it may be.
+#[derive(Debug)]
+pub(super) struct Quiescence {
+    /// The term, role and leader with which the member became quiescent; `None` while it is awake.
+    standing: Option<Standing>,
+    links_changed: Instant,
+}
+
+impl Quiescence {
+    /// An awake member whose links have just changed.
+    pub(super) fn awake(now: Now) -> Self {
+        Self { standing: None, links_changed: now.mono }
+    }
+}
+
+impl Member {
+    /// Whether the member needs no timer until its next input.
+    pub fn is_quiescent(&self) -> bool {
+        self.quiescence.standing.is_some()
+    }
+
+    /// Two checks of the majority, after which a leader has noticed each lost link.
+    fn settling(&self) -> Duration {
+        QUORUM_WAIT.max(self.config.election.0) * 2
+    }
+
+    /// Wakes the member. Its peers get the same input, so the leader need not tell them.
+    pub(super) fn links_changed(&mut self, now: Now) {
+        self.quiescence = Quiescence::awake(now);
+    }
+
+    /// Notes a message that Raft has stepped. The leader's last message decides whether a follower is quiescent.
+    pub(super) fn heard(&mut self, now: Now, from: MemberId, is_last_heartbeat: bool) {
+        let raft = &self.node.raft;
+        if raft.leader_id != from.0 || self.is_leader() {
+            return;
+        }
+        // An earlier heartbeat may have left the leader before the change.
+        let is_settled = now.mono >= self.quiescence.links_changed + self.settling();
+        let quiesces = self.config.quiesce && is_last_heartbeat && is_settled;
+        self.quiescence.standing = quiesces.then_some((raft.term, raft.state, raft.leader_id));
+    }
+
+    /// Ends a step: the member wakes if it has work, and an idle leader marks the heartbeats among its outputs.
+    pub(super) fn quiesce_or_wake(&mut self, now: Now) {
+        match self.quiescence.standing {
+            Some(before @ (term, raft::StateRole::Leader, _))
+                if before != self.standing || !self.is_idle() || self.sent().next().is_some() =>
+            {
+                self.quiescence.standing = None;
+                self.wake_followers(term);
+            }
+            Some(before) if before != self.standing => self.quiescence.standing = None,
+            None if self.config.quiesce && self.is_leader() => self.quiesce(now),
+            _ => {}
+        }
+    }
+
+    fn quiesce(&mut self, now: Now) {
+        // The leader waits twice as long as its followers, so they accept its mark.
+        let is_settled = now.mono >= self.quiescence.links_changed + self.settling() * 2;
+        let is_heartbeat = |(_, message): (_, &Message)| message.0.get_msg_type() == MessageType::MsgHeartbeat;
+        if !is_settled || self.sent().next().is_none() || !self.sent().all(is_heartbeat) || !self.is_idle() {
+            return;
+        }
+        for output in &mut self.out {
+            if let Output::Send { message, .. } = output {
+                message.mark_as_last_heartbeat();
+            }
+        }
+        self.quiescence.standing = Some(self.standing);
+    }
+
+    /// Whether the leader has nothing to replicate or confirm. A silent peer stays silent until the links change.
+    fn is_idle(&self) -> bool {
+        let raft = &self.node.raft;
+        let last = raft.raft_log.last_index();
+        raft.raft_log.applied == last
+            && self.persisting.is_empty()
+            && raft.lead_transferee.is_none()
+            && raft.pending_read_count() == 0
+            && raft.prs().iter().all(|(_, peer)| peer.matched == last || !peer.recent_active)
+    }
+
+    /// Sends a heartbeat to each peer that gets no other message. Otherwise a peer would never miss a leader that has stepped down.
+    fn wake_followers(&mut self, term: u64) {
+        let from = self.config.id;
+        for to in self.membership().members() {
+            if to != from && self.sent().all(|(receiver, _)| receiver != to) {
+                self.out.push(Output::Send { to, message: Message::heartbeat(from, to, term), after: None });
+            }
+        }
+    }
+
+    fn sent(&self) -> impl Iterator<Item = (MemberId, &Message)> {
+        self.out.iter().filter_map(|output| match output {
+            Output::Send { to, message, .. } => Some((*to, message)),
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! Creates the container of an application: its format reads the description, and each component gets its own surroundings.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use coracle_disk::folders;
+use coracle_images::{Image, content_name};
+use coracle_runtime::{ContainerSpec, RuntimeEvent, Sandbox};
+
+use super::{PodWorker, blocking, chosen_program};
+use crate::account::Account;
+use crate::application::{Application, ApplicationSource, Component};
+use crate::container::{Assembly, Container};
+use crate::guest::environment::{Environment, Stdio};
+use crate::invocation::environment;
+use crate::membership::{Membership, Routing};
+use crate::platform::{ContainerHandle, Platform};
+use crate::program::Program;
+use crate::shared::Shared;
+use crate::slices::Metering;
+use crate::stdio::Outputs;
+use crate::surroundings::Surroundings;
+use crate::volume::{Access, Mounts, PodDir, Preopen, one_component};
+
+/// The most components of an application. The image store remembers as many programs of one image.
+const COMPONENTS_MAX: usize = 64;
+/// The most bytes of a description, and of a container's file that a format reads.
+const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+/// The most Events about ignored settings for one container.
+const IGNORED_EVENTS_MAX: usize = 16;
+/// The most characters of a format's sentence, which may quote the image.
+const SENTENCE_CHARS_MAX: usize = 1_024;
+
+impl PodWorker {
+    /// The error is a sentence for the container's status.
+    pub(super) async fn application(
+        &self,
+        sandbox: &Sandbox,
+        spec: &ContainerSpec,
+        image: &Image,
+        mut account: Account,
+        metering: Metering,
+    ) -> Result<Container, String> {
+        let (shared, env) = (&self.shared, environment(spec, sandbox, &[]));
+        let (dir, node_files) = (self.dir()?, self.node_files.clone());
+        let (own, wanted, stored, variables) = (Arc::clone(shared), spec.clone(), image.clone(), env.clone());
+        let (prepared, application) = blocking(move || {
+            let prepared = dir.prepare(&wanted, &node_files)?;
+            let loaded = load(&own, &stored, &wanted, &variables, &dir, &prepared.mounts);
+            Ok((prepared, loaded.map_err(|why| format!("image {:?}: {why:.SENTENCE_CHARS_MAX$}", wanted.image))?))
+        })
+        .await?;
+        let mut programs = Vec::new();
+        for component in &application.components {
+            let program = self.handler(spec, image, component, metering, &mut account).await;
+            programs.push(program.map_err(|why| format!("the component {:.64}: {why}", component.name))?);
+        }
+        let missing: BTreeSet<String> = programs.iter().flat_map(|program| program.code().missing.clone()).collect();
+        self.report_missing(spec, &Vec::from_iter(missing));
+
+        let (account, outputs) = (Arc::new(account), Arc::new(Outputs::new(spec.terminal.tty)));
+        let platform = Arc::new(Platform::new(&shared.host, spec, &outputs, None)?);
+        for (number, sentence) in application.ignored.iter().enumerate() {
+            let message = format!("{sentence:.SENTENCE_CHARS_MAX$}");
+            platform.log.line(&format!("coracle: {message}"));
+            if number < IGNORED_EVENTS_MAX {
+                self.tell(RuntimeEvent::SettingIgnored { id: spec.id.clone(), message });
+            }
+        }
+        let container = |program, platform, name, env, mounts, ports, states: Option<_>| {
+            let surroundings = Arc::new(Surroundings { args: vec![name], env, working_dir: "/".into(), mounts });
+            let environment = Environment {
+                states: states.as_ref().map(Arc::downgrade),
+                id: spec.id.clone(),
+                surroundings,
+                stdio: Stdio::default(),
+                outputs: Arc::clone(&outputs),
+                platform,
+            };
+            let message = prepared.termination_message.clone();
+            Container::new(environment, program, Arc::clone(&account), ports, message, None, (None, states))
+        };
+        let routing = Arc::new(Routing { router: application.router, running: OnceLock::new() });
+        let mut components = Vec::new();
+        for (index, (component, program)) in application.components.into_iter().zip(&programs).enumerate() {
+            let Component { name, root, env, variables, buckets, .. } = component;
+            let membership = Membership { routing: Arc::clone(&routing), index, name: name.clone(), buckets };
+            let own =
+                Arc::new(Platform::new(&shared.host, spec, &outputs, Some((membership, platform.ending.clone())))?);
+            let states = self.states(program, ContainerHandle::new(&own, sandbox, spec, &variables)).await?;
+            let mut mounts = Mounts::default();
+            mounts.preopens.extend(root.map(|root| Preopen {
+                folder: root.into(),
+                guest: "/".into(),
+                read_only: true,
+            }));
+            let component = container(Arc::clone(program), own, name, env, Arc::new(mounts), Vec::new(), states);
+            components.push(Arc::new(component));
+        }
+        let (first, name, mounts) = (Arc::clone(&programs[0]), spec.id.container.clone(), Arc::clone(&prepared.mounts));
+        let whole = container(first, platform, name, env, mounts, application.ports, None);
+        Ok(whole.with_application(Assembly { routing, components }))
+    }
+
+    /// The program of a component.
+    async fn handler(
+        &self,
+        spec: &ContainerSpec,
+        image: &Image,
+        component: &Component,
+        metering: Metering,
+        account: &mut Account,
+    ) -> Result<Arc<Program>, String> {
+        let file = content_name(&component.program).ok_or("its program has no SHA-256 digest")?;
+        let chosen = chosen_program(&self.shared, image.clone(), &file, "/", &[]).await?;
+        let program = self.program(spec, &chosen, metering, account).await?;
+        let code = program.code();
+        code.linked.as_ref().map_err(String::clone)?;
+        code.handler().ok_or("it exports no handler of wasi:http 0.2 or 0.3")?;
+        Ok(program)
+    }
+}
+
+/// Has the image's format read the application. It waits for the disk.
+fn load(
+    shared: &Shared,
+    image: &Image,
+    spec: &ContainerSpec,
+    env: &[(String, String)],
+    dir: &PodDir,
+    files: &Mounts,
+) -> Result<Application, String> {
+    let described = image.config.application.as_ref().ok_or("it is no application")?;
+    let format = shared.compiler.formats.iter().find(|format| format.media_type() == described.media_type);
+    let format = format.ok_or_else(|| {
+        let kind = &described.media_type;
+        format!("it is an application of type {kind:?}, and this node's program has not added that format")
+    })?;
+    let contents = shared.images.files(image).ok_or("it was removed meanwhile")?;
+    let content = |digest: &str| Some(contents.join(content_name(digest)?)).filter(|path| path.is_file());
+    let description = content(&described.digest).ok_or(io::ErrorKind::NotFound.into()).and_then(File::open);
+    let description = description.and_then(whole).map_err(|error| format!("its description: {error}"))?;
+    // Beside the containers' folders, because an image's files do not count as the pod's usage.
+    let folder = dir.0.join("components").join(one_component(&spec.id.container)?);
+    let emptied = folders::remove_dir(&folder).and_then(|()| folders::create_private_dir(&folder));
+    emptied.map_err(|error| format!("make the folder of its components: {error}"))?;
+    let mounts: Vec<String> = spec.mounts.iter().map(|mount| mount.path.clone()).collect();
+    let application = format.load(&ApplicationSource {
+        description: &description,
+        content: &content,
+        folder: &folder,
+        env,
+        ports: &spec.ports,
+        mounts: &mounts,
+        read: &|path: &Path| whole(files.locate(path, Access::Follow)?.open_file()?.into_std()),
+    })?;
+    match application.components.len() {
+        1..=COMPONENTS_MAX => Ok(application),
+        count => Err(format!("it has {count} components to serve, and needs from 1 to {COMPONENTS_MAX}")),
+    }
+}
+
+fn whole(file: File) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > DOCUMENT_BYTES_MAX {
+        return Err(io::Error::other(format!("it may have at most {DOCUMENT_BYTES_MAX} bytes")));
+    }
+    Ok(bytes)
+}

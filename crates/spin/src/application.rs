@@ -1,0 +1,161 @@
+//! The format of Spin's applications: from a locked application and its container to components and a router.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{self, Path, PathBuf};
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD_NO_PAD;
+use coracle_runtime_wasm::{Application, ApplicationFormat, ApplicationSource, Component};
+
+use crate::hosts::Hosts;
+use crate::locked::{self, Content, Locked};
+use crate::router::{self, Routes, SpinRouter};
+use crate::settings::{RUNTIME_CONFIG, Settings, Variables};
+
+/// The most bytes of all components' files. Each level of each path counts as a block, which bounds the number of folders.
+const FILES_BYTES_MAX: u64 = 4 << 30;
+const BLOCK_BYTES: u64 = 4_096;
+/// The most levels of a file's path.
+const LEVELS_MAX: usize = 64;
+/// The mounts that Spin's operator and Kubernetes add to a pod unasked.
+const EXPECTED_MOUNTS: [&str; 3] =
+    [RUNTIME_CONFIG, "/etc/ssl/certs/ca-certificates.crt", "/var/run/secrets/kubernetes.io/serviceaccount"];
+
+/// Spin's applications, for `ClusterBuilder::application_format`: the artifacts of `spin registry push` and the images of [`crate::pack`].
+///
+/// Nodes with this format take the RuntimeClass handler `spin`. Most components also need [`crate::interfaces`].
+#[derive(Clone, Copy, Debug)]
+pub struct Spin;
+
+impl ApplicationFormat for Spin {
+    fn media_type(&self) -> &'static str {
+        locked::MEDIA_TYPE
+    }
+
+    fn handler(&self) -> &'static str {
+        "spin"
+    }
+
+    fn load(&self, source: &ApplicationSource<'_>) -> Result<Application, String> {
+        let (locked, mut ignored) = (Locked::parse(source.description)?, Vec::new());
+        let runtime_config = match (source.read)(RUNTIME_CONFIG.as_ref()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(|error| format!("{RUNTIME_CONFIG}: {error}"))?,
+        };
+        let settings = Settings::new(source.env, &runtime_config, &mut ignored)?;
+        let unseen = source.mounts.iter().filter(|path| !EXPECTED_MOUNTS.contains(&path.as_str()));
+        ignored
+            .extend(unseen.map(|path| format!("No component sees the volume at {path}; each has only its own files")));
+        let served = locked.served(settings.retained().as_deref(), &mut ignored)?;
+        let (routes, ports) = (Routes::new(&served, &mut ignored)?, settings.ports(source.ports)?);
+        let mut router =
+            SpinRouter { routes, components: Vec::new(), info: router::info(&locked.metadata), port: ports[0] };
+        let mut loader = Loader { source, variables: settings.variables(&locked.variables)?, room: FILES_BYTES_MAX };
+        let mut components = Vec::new();
+        for (index, locked) in served.components.iter().enumerate() {
+            let (component, hosts) =
+                loader.component(index, locked).map_err(|why| format!("the component {}: {why}", locked.id))?;
+            components.push(component);
+            router.components.push((locked.id.clone(), hosts));
+        }
+        Ok(Application { components, router: Arc::new(router), ports, ignored })
+    }
+
+    fn adapt(&self, program: &[u8]) -> Option<Vec<u8>> {
+        crate::adapt::adapt(program)
+    }
+}
+
+struct Loader<'a> {
+    source: &'a ApplicationSource<'a>,
+    variables: Variables,
+    /// The bytes that further files may have.
+    room: u64,
+}
+
+impl Loader<'_> {
+    fn component(&mut self, index: usize, locked: &locked::Component) -> Result<(Component, Hosts), String> {
+        let hosts = locked.metadata.allowed_outbound_hosts.iter().map(|entry| self.variables.fill(entry));
+        let hosts = Hosts::parse(&hosts.collect::<Result<Vec<_>, _>>()?)?;
+        let variables = locked.config.iter().map(|(name, template)| Ok((name.clone(), self.variables.fill(template)?)));
+        let variables = variables.collect::<Result<_, String>>()?;
+        // The runtime reports a program that it cannot read.
+        let mut head = [0; 8];
+        if (self.source.content)(&locked.source.digest)
+            .is_some_and(|path| File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok())
+        {
+            check_is_component(&head)?;
+        }
+        let root = self.source.folder.join(index.to_string());
+        for file in &locked.files {
+            self.place(&root, file).map_err(|error| format!("its file {:?}: {error}", file.path))?;
+        }
+        let component = Component {
+            name: locked.id.clone(),
+            program: locked.source.digest.clone(),
+            root: (!locked.files.is_empty()).then_some(root),
+            env: locked.env.clone().into_iter().collect(),
+            variables,
+            buckets: locked.metadata.key_value_stores.clone(),
+        };
+        Ok((component, hosts))
+    }
+
+    /// Makes a file below a root. It never opens an existing one, which may be a link to the image's own.
+    fn place(&mut self, root: &Path, file: &Content) -> io::Result<()> {
+        let (path, levels) = (inside(&file.path)?, file.path.split('/').count() as u64);
+        let inline = file.inline.as_deref().map(|text| BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')));
+        let inline = inline.transpose().map_err(io::Error::other)?;
+        let stored =
+            || (self.source.content)(&file.digest).ok_or_else(|| io::Error::other("the image lacks its contents"));
+        let size = match &inline {
+            Some(bytes) => bytes.len() as u64,
+            None => stored()?.metadata()?.len(),
+        };
+        let full = || io::Error::other(format!("the components' files may have at most {FILES_BYTES_MAX} bytes"));
+        self.room = self.room.checked_sub(size + levels * BLOCK_BYTES).ok_or_else(full)?;
+        let place = root.join(path);
+        fs::create_dir_all(place.parent().unwrap_or(root))?;
+        match inline {
+            Some(bytes) => File::create_new(place)?.write_all(&bytes),
+            // Guests only read their files, so a link will do where the file system has them.
+            None => fs::hard_link(stored()?, &place)
+                .or_else(|_| io::copy(&mut File::open(stored()?)?, &mut File::create_new(&place)?).map(drop)),
+        }
+    }
+}
+
+/// Spin converts a core module when it loads or pushes one. That takes wit-component, which the binary lacks.
+pub(crate) fn check_is_component(program: &[u8]) -> Result<(), String> {
+    let advice = "build it for wasm32-wasip2, or publish it with `spin registry push`, which converts it";
+    if wasmparser::Parser::is_core_wasm(program) {
+        Err(format!("a core module is not supported; {advice}"))
+    } else {
+        Ok(())
+    }
+}
+
+/// A file's path, if it stays below its root.
+pub(crate) fn inside(path: &str) -> io::Result<PathBuf> {
+    let path: PathBuf = Path::new(path).components().filter(|part| *part != path::Component::CurDir).collect();
+    let is_plain = path.components().all(|part| matches!(part, path::Component::Normal(_)));
+    if is_plain && (1..=LEVELS_MAX).contains(&path.components().count()) {
+        return Ok(path);
+    }
+    Err(io::Error::other(format!("a path must be relative, without \"..\", and have from 1 to {LEVELS_MAX} levels")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_files_path_stays_below_its_root() {
+        assert_eq!(inside("./a//b").unwrap(), Path::new("a/b"));
+        for path in ["", ".", "/etc/passwd", "../a", "a/../../b", &"a/".repeat(LEVELS_MAX + 1)] {
+            assert!(inside(path).is_err(), "{path}");
+        }
+    }
+}

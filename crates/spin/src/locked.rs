@@ -1,0 +1,198 @@
+//! A locked application: the description that `spin registry push` publishes, and the parts of it that Coracle runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The media type of the layer with a locked application.
+pub(crate) const MEDIA_TYPE: &str = "application/vnd.fermyon.spin.application.v1+config";
+
+type Requirements = BTreeMap<String, Value>;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Locked {
+    spin_lock_version: u32,
+    #[serde(default)]
+    must_understand: Vec<String>,
+    #[serde(default)]
+    host_requirements: Requirements,
+    #[serde(default)]
+    pub(crate) metadata: Value,
+    #[serde(default)]
+    pub(crate) variables: BTreeMap<String, Variable>,
+    triggers: Vec<Trigger>,
+    components: Vec<Component>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Variable {
+    /// `None`: the variable is required.
+    pub(crate) default: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Trigger {
+    #[serde(rename = "trigger_type")]
+    kind: String,
+    #[serde(rename = "trigger_config")]
+    config: Value,
+    #[serde(default, rename = "trigger_dependencies")]
+    dependencies: BTreeMap<String, Value>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Component {
+    pub(crate) id: String,
+    #[serde(default)]
+    pub(crate) metadata: Metadata,
+    pub(crate) source: Content,
+    #[serde(default)]
+    pub(crate) env: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(crate) files: Vec<Content>,
+    /// The templates of its variables.
+    #[serde(default)]
+    pub(crate) config: BTreeMap<String, String>,
+    #[serde(default)]
+    dependencies: BTreeMap<String, Value>,
+    #[serde(default)]
+    trigger_dependencies: BTreeMap<String, Value>,
+    #[serde(default)]
+    host_requirements: Requirements,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Metadata {
+    pub(crate) allowed_outbound_hosts: Vec<String>,
+    pub(crate) key_value_stores: BTreeSet<String>,
+    databases: Vec<String>,
+    ai_models: Vec<String>,
+}
+
+/// A program, or a file with its path below the component's root.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Content {
+    pub(crate) path: String,
+    pub(crate) digest: String,
+    /// The bytes of a small file, in Base64 without padding. Such a file has no layer.
+    pub(crate) inline: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct HttpTrigger {
+    /// A pattern, or `{private: true}`.
+    pub(crate) route: Value,
+    pub(crate) component: Option<String>,
+    pub(crate) static_response: Option<StaticResponse>,
+    executor: Option<Value>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct StaticResponse {
+    pub(crate) status_code: Option<u16>,
+    #[serde(default)]
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) body: Option<String>,
+}
+
+/// The HTTP triggers of an application, and their components.
+#[derive(Debug)]
+pub(crate) struct Served<'a> {
+    pub(crate) triggers: Vec<HttpTrigger>,
+    pub(crate) components: Vec<&'a Component>,
+}
+
+impl Locked {
+    pub(crate) fn parse(description: &[u8]) -> Result<Self, String> {
+        let locked: Self = serde_json::from_slice(description)
+            .map_err(|error| format!("its description is no locked Spin application: {error}"))?;
+        if locked.spin_lock_version > 1 {
+            return Err(format!("its spin_lock_version {} is not supported", locked.spin_lock_version));
+        }
+        let is_known = |name: &&String| matches!(name.as_str(), "host_requirements" | "component_host_requirements");
+        if let Some(name) = locked.must_understand.iter().find(|name| !is_known(name)) {
+            return Err(lacking(name));
+        }
+        check_requirements(&locked.host_requirements)?;
+        let bases = [&locked.metadata["trigger"]["base"], &locked.metadata["triggers"]["http"]["base"]];
+        if bases.iter().any(|base| !base.is_null() && *base != "/") {
+            return Err("its HTTP trigger has a base, which Spin 3 has removed; put the base before each route".into());
+        }
+        Ok(locked)
+    }
+
+    /// What runs of the application, or of its `retained` components. Adds a sentence to `ignored` for each other part.
+    pub(crate) fn served(&self, retained: Option<&[&str]>, ignored: &mut Vec<String>) -> Result<Served<'_>, String> {
+        let by_id: BTreeMap<&str, &Component> = self.components.iter().map(|one| (one.id.as_str(), one)).collect();
+        let find = |id: &str| by_id.get(id).copied().ok_or_else(|| format!("it has no component {id:?}"));
+        let retained: Option<BTreeSet<&str>> = retained.map(|ids| ids.iter().copied().collect());
+        retained.iter().flatten().try_for_each(|id| find(id).map(drop))?;
+        let (mut triggers, mut components, mut other_kinds) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        for trigger in &self.triggers {
+            let component = trigger.config["component"].as_str();
+            if retained.as_ref().is_some_and(|ids| component.is_none_or(|id| !ids.contains(id))) {
+                continue;
+            }
+            if trigger.kind != "http" {
+                other_kinds.insert(trigger.kind.as_str());
+                continue;
+            }
+            let http =
+                HttpTrigger::deserialize(&trigger.config).map_err(|error| format!("an HTTP trigger: {error}"))?;
+            if http.executor.as_ref().is_some_and(|executor| executor["type"] != "http" && executor["type"] != "spin") {
+                return Err(format!("the executor of the route {} is not supported: Coracle has no WAGI", http.route));
+            }
+            if !trigger.dependencies.is_empty() {
+                return Err(uncomposed(&format!("the route {}", http.route)));
+            }
+            if let Some(id) = component {
+                components.insert(id, find(id)?);
+            }
+            triggers.push(http);
+        }
+        let other_kinds = Vec::from_iter(other_kinds).join(", ");
+        match (components.is_empty(), other_kinds.is_empty()) {
+            (true, true) => return Err("it has no component with an HTTP trigger".into()),
+            (true, false) => {
+                return Err(format!("its triggers are not supported ({other_kinds}): Coracle runs only http"));
+            }
+            (false, false) => ignored
+                .push(format!("Triggers of these types never fire, because Coracle runs only http: {other_kinds}")),
+            (false, true) => {}
+        }
+        for component in components.values() {
+            let id = &component.id;
+            check_requirements(&component.host_requirements)?;
+            if !component.dependencies.is_empty() || !component.trigger_dependencies.is_empty() {
+                return Err(uncomposed(&format!("the component {id}")));
+            }
+            let Metadata { databases, ai_models, .. } = &component.metadata;
+            for (field, _) in [("sqlite_databases", databases), ("ai_models", ai_models)]
+                .iter()
+                .filter(|(_, names)| !names.is_empty())
+            {
+                ignored.push(format!("Coracle has no {field}, so the component {id} fails when it uses one"));
+            }
+        }
+        Ok(Served { triggers, components: components.into_values().collect() })
+    }
+}
+
+/// Middleware needs nothing of the host once it is composed into its component.
+fn check_requirements(requirements: &Requirements) -> Result<(), String> {
+    let is_met =
+        |name: &str, need: &Value| matches!(name, "local_service_chaining" | "middleware") || need == "optional";
+    requirements.iter().find(|(name, need)| !is_met(name, need)).map_or(Ok(()), |(name, _)| Err(lacking(name)))
+}
+
+fn lacking(feature: &str) -> String {
+    format!("it requires Spin's feature {feature:?}, which is not supported")
+}
+
+fn uncomposed(what: &str) -> String {
+    format!("{what} has dependencies, which are not supported until `spin registry push` has composed them")
+}

@@ -1,0 +1,295 @@
+//! Routes requests as Spin's HTTP trigger does: those of clients, and those of components to their own application.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use bytes::Bytes;
+use coracle_runtime_wasm::{Route, Router, SocketUse};
+use http::header::{CONTENT_TYPE, HOST};
+use http::request::Parts;
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderName, HeaderValue, Response, StatusCode, Uri};
+use serde_json::{Value, json};
+
+use crate::hosts::{Hosts, default_port};
+use crate::locked::{HttpTrigger, Served, StaticResponse};
+
+/// The paths that the router answers itself.
+const WELL_KNOWN: &str = "/.well-known/spin/";
+/// The end of the host names by which components call each other.
+const INTERNAL: &str = ".spin.internal";
+/// The most routes, and the most bytes of one. A request may be compared with all of them.
+const ROUTES_MAX: usize = 1_024;
+const ROUTE_BYTES_MAX: usize = 1_024;
+
+/// The routes of an application, in their order of precedence.
+#[derive(Debug)]
+pub(crate) struct Routes(Vec<Rule>);
+
+#[derive(Debug)]
+struct Rule {
+    /// The route as the manifest has it.
+    raw: String,
+    /// The same with a leading `/` and without a final one.
+    normal: String,
+    segments: Vec<Segment>,
+    target: Target,
+}
+
+#[derive(Debug)]
+enum Segment {
+    Exact(String),
+    /// Any one segment, which a component gets in this header.
+    Named(HeaderName),
+    /// All further segments, or none.
+    Rest,
+}
+
+/// The parts of a path that a route's wildcards matched.
+struct Found<'a> {
+    named: Vec<(&'a HeaderName, &'a str)>,
+    rest: Option<&'a str>,
+}
+
+#[derive(Debug)]
+enum Target {
+    Component(usize),
+    Answer(Response<Bytes>),
+}
+
+/// The router of one container.
+#[derive(Debug)]
+pub(crate) struct SpinRouter {
+    pub(crate) routes: Routes,
+    /// The name and the allowed hosts of each component.
+    pub(crate) components: Vec<(String, Hosts)>,
+    /// The application's metadata.
+    pub(crate) info: Bytes,
+    /// The port in the address of a request to the own application.
+    pub(crate) port: u16,
+}
+
+impl Routes {
+    /// Adds a sentence to `ignored` for each route that gets no request.
+    pub(crate) fn new(served: &Served<'_>, ignored: &mut Vec<String>) -> Result<Self, String> {
+        if served.triggers.len() > ROUTES_MAX {
+            return Err(format!("it may have at most {ROUTES_MAX} routes"));
+        }
+        let mut rules: Vec<Rule> = Vec::new();
+        for trigger in served.triggers.iter().filter(|trigger| trigger.route != json!({"private": true})) {
+            let rule = Rule::new(trigger, served).map_err(|why| format!("the route {} {why}", trigger.route))?;
+            if rule.normal.starts_with(WELL_KNOWN) {
+                ignored.push(format!("The route {} gets no request, because {WELL_KNOWN} is reserved", trigger.route));
+            }
+            if let Some(earlier) = rules.iter_mut().find(|earlier| earlier.raw == rule.raw) {
+                ignored.push(format!(
+                    "Several triggers have the route {}, and only the last gets requests",
+                    trigger.route
+                ));
+                *earlier = rule;
+            } else {
+                rules.push(rule);
+            }
+        }
+        // The first segment that differs in its kind decides. A route comes before its own continuation by a wildcard.
+        rules.sort_by_cached_key(|rule| rule.segments.iter().map(Segment::rank).collect::<Vec<_>>());
+        Ok(Self(rules))
+    }
+}
+
+impl Segment {
+    fn rank(&self) -> u8 {
+        match self {
+            Self::Exact(_) => 0,
+            Self::Named(_) => 1,
+            Self::Rest => 2,
+        }
+    }
+}
+
+impl Rule {
+    /// The error continues a sentence about the route.
+    fn new(trigger: &HttpTrigger, served: &Served<'_>) -> Result<Self, String> {
+        let raw = trigger.route.as_str().ok_or("must be a pattern or { private = true }")?;
+        if raw.len() > ROUTE_BYTES_MAX {
+            return Err(format!("may have at most {ROUTE_BYTES_MAX} bytes"));
+        }
+        let absolute = if raw.starts_with('/') { raw.to_owned() } else { format!("/{raw}") };
+        let normal = absolute.strip_suffix('/').unwrap_or(&absolute).to_owned();
+        let (mut texts, mut segments) = (normal.split('/').filter(|text| !text.is_empty()).peekable(), Vec::new());
+        while let Some(text) = texts.next() {
+            let header = |name: &str| HeaderName::try_from(format!("spin-path-match-{}", name.replace('_', "-"))).ok();
+            let name = text.strip_prefix(':').filter(|name| !name.is_empty() && !name.contains('.'));
+            segments.push(match name.and_then(header) {
+                Some(header) => Segment::Named(header),
+                None if matches!(text, "..." | "*") && texts.peek().is_none() => Segment::Rest,
+                None if text.split('.').any(|part| part.starts_with([':', '*'])) => {
+                    return Err(
+                        "has a wildcard that is not supported; use :NAME for a whole segment, or a final /...".into()
+                    );
+                }
+                None => Segment::Exact(text.to_owned()),
+            });
+        }
+        let target = match (&trigger.component, &trigger.static_response) {
+            (Some(id), None) => served.components.iter().position(|one| one.id == *id).map(Target::Component),
+            (None, Some(response)) => Some(Target::Answer(
+                prepared(response).map_err(|why| format!("has an invalid static_response: {why}"))?,
+            )),
+            _ => None,
+        };
+        let target = target.ok_or("must have either a component or a static_response")?;
+        Ok(Self { raw: raw.to_owned(), normal, segments, target })
+    }
+
+    fn matches<'a>(&'a self, path: &'a str) -> Option<Found<'a>> {
+        let (mut left, mut named) = (path.trim_matches('/'), Vec::new());
+        for segment in &self.segments {
+            let (first, after) = left.split_once('/').unwrap_or((left, ""));
+            match segment {
+                Segment::Rest => return Some(Found { named, rest: Some(left) }),
+                Segment::Named(header) if !left.is_empty() => named.push((header, first)),
+                Segment::Exact(text) if text == first => {}
+                _ => return None,
+            }
+            left = after;
+        }
+        left.is_empty().then_some(Found { named, rest: None })
+    }
+}
+
+fn prepared(response: &StaticResponse) -> http::Result<Response<Bytes>> {
+    let builder = Response::builder().status(response.status_code.unwrap_or(200));
+    let builder = response.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value));
+    builder.body(response.body.clone().unwrap_or_default().into())
+}
+
+/// The answer of `/.well-known/spin/info`.
+pub(crate) fn info(metadata: &Value) -> Bytes {
+    json!({"name": metadata["name"], "version": metadata["version"]}).to_string().into()
+}
+
+impl Router for SpinRouter {
+    fn incoming(&self, request: &mut Parts, client: SocketAddr) -> Route {
+        let of_header = request.headers.get(HOST).map(|host| Authority::try_from(host.as_bytes()).ok());
+        let named = of_header.iter().flatten().chain(request.uri.authority());
+        // A component may trust that only its own application calls it under such a name.
+        if of_header == Some(None) || named.clone().any(|host| internal_name(host.host()).is_some()) {
+            return answer(StatusCode::BAD_REQUEST, "invalid Host header\n".into());
+        }
+        let path = request.uri.path().to_owned();
+        match path.strip_prefix(WELL_KNOWN) {
+            Some("health") => return answer(StatusCode::OK, "OK".into()),
+            Some("info") => {
+                let mut response = Response::new(self.info.clone());
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                return Route::Answer(response);
+            }
+            Some(_) => return answer(StatusCode::NOT_FOUND, Bytes::new()),
+            None => {}
+        }
+        let found = self.routes.0.iter().find_map(|rule| Some((rule, rule.matches(&path)?)));
+        let Some((rule, Found { named, rest })) = found else { return answer(StatusCode::NOT_FOUND, Bytes::new()) };
+        let component = match &rule.target {
+            Target::Component(index) => *index,
+            Target::Answer(response) => return Route::Answer(response.clone()),
+        };
+        let end = if path.ends_with('/') { "/" } else { "" };
+        let rest = match rest {
+            None => String::new(),
+            Some("") => end.to_owned(),
+            Some(rest) => format!("/{rest}{end}"),
+        };
+        describe(request, (&rule.raw, &rule.normal), &rest, client);
+        for (header, value) in named {
+            set(request, header.clone(), value);
+        }
+        Route::Component(component)
+    }
+
+    fn outgoing(&self, component: usize, request: &mut Parts) -> Result<Option<Route>, String> {
+        let (own, hosts) = &self.components[component];
+        let (scheme, host) = (request.uri.scheme_str().unwrap_or("http"), request.uri.host().unwrap_or_default());
+        if matches!(host, "" | "self.alt") {
+            if !hosts.allow_own() {
+                return Err(refusal(own, "http://self"));
+            }
+            let (authority, path) = (format!("localhost:{}", self.port), path_and_query(&request.uri));
+            let uri = Uri::builder().scheme("http").authority(authority.as_str()).path_and_query(path).build();
+            request.uri = uri.map_err(|error| format!("the component {own} asked for an invalid path: {error}"))?;
+            set(request, HOST, &authority);
+            return Ok(Some(self.incoming(request, (Ipv4Addr::LOCALHOST, 0).into())));
+        }
+        let port = request.uri.port_u16().or_else(|| default_port(scheme)).unwrap_or_default();
+        if !hosts.allow(scheme, host, port) {
+            return Err(refusal(own, &format!("{scheme}://{host:.255}:{port}")));
+        }
+        let Some(name) = internal_name(host) else { return Ok(None) };
+        let index = self.components.iter().position(|(other, _)| other.eq_ignore_ascii_case(&name));
+        let absent = || {
+            format!("the component {own} called {name:.255}{INTERNAL}, but no such component has an HTTP trigger here")
+        };
+        let (index, path) = (index.ok_or_else(absent)?, request.uri.path().to_owned());
+        describe(request, ("/...", "/..."), &path, (Ipv4Addr::UNSPECIFIED, 0).into());
+        Ok(Some(Route::Component(index)))
+    }
+
+    fn socket(&self, component: usize, wanted: SocketUse<'_>) -> Result<(), String> {
+        let (own, hosts) = &self.components[component];
+        let (scheme, host, port) = match wanted {
+            SocketUse::Tcp(host, port) => ("tcp", host, port),
+            SocketUse::Udp(host, port) => ("udp", host, port),
+            SocketUse::Lookup(name) if hosts.allow_lookup(name) => return Ok(()),
+            SocketUse::Lookup(name) => return Err(refusal(own, &format!("a socket to {name:?}"))),
+        };
+        hosts.allow(scheme, host, port).then_some(()).ok_or_else(|| refusal(own, &format!("{scheme}://{host}:{port}")))
+    }
+}
+
+fn refusal(component: &str, what: &str) -> String {
+    format!("allowed_outbound_hosts of the component {component} does not allow {what}")
+}
+
+/// The component that a host names.
+fn internal_name(host: &str) -> Option<String> {
+    host.to_ascii_lowercase().trim_end_matches('.').strip_suffix(INTERNAL).map(str::to_owned)
+}
+
+fn path_and_query(uri: &Uri) -> &str {
+    uri.path_and_query().map_or("/", PathAndQuery::as_str)
+}
+
+fn answer(status: StatusCode, body: Bytes) -> Route {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    Route::Answer(response)
+}
+
+/// Adds the headers that tell a component about its route. `rest` is the part of the path that a final wildcard matched.
+fn describe(request: &mut Parts, (raw, normal): (&str, &str), rest: &str, client: SocketAddr) {
+    let of_header = || request.headers.get(HOST)?.to_str().ok();
+    let host = request.uri.authority().map(Authority::as_str).or_else(of_header).unwrap_or("localhost");
+    let url = format!("http://{host}{}", path_and_query(&request.uri));
+    for (name, value) in [
+        ("spin-full-url", url.as_str()),
+        ("spin-path-info", rest),
+        ("spin-matched-route", normal),
+        ("spin-base-path", "/"),
+        ("spin-raw-component-route", raw),
+        ("spin-component-route", raw.strip_suffix("/...").unwrap_or(raw)),
+        ("spin-client-addr", &client.to_string()),
+    ] {
+        set(request, HeaderName::from_static(name), value);
+    }
+}
+
+/// Replaces a header. The sender's own value goes even if the new one cannot stand in a header.
+fn set(request: &mut Parts, name: HeaderName, value: &str) {
+    request.headers.remove(&name);
+    if let Ok(value) = HeaderValue::try_from(value) {
+        // A guest can fill the map, and then its request has no room for more.
+        let _ = request.headers.try_insert(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests;
