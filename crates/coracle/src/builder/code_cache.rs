@@ -35,8 +35,6 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn code_cache(mut self, folder: Option<PathBuf>) -> Self {
-        // A pod that could write there would run its own machine code.
-        self.protected_paths.extend(folder.clone());
         self.code_cache = folder.map_or(CodeCache::Off, CodeCache::At);
         self
     }

@@ -176,6 +176,9 @@ fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) ->
     let of_data = process.directory.iter().flat_map(|directory| [directory.path(), directory.sealer().path()]);
     let named = process.settings.key_dir.iter().chain(&process.settings.protected_paths).map(AsRef::as_ref);
     config.protected_paths = of_data.chain(named).map(absolute).collect::<Result<_, _>>()?;
+    // A pod that could write into the cache would run its own machine code.
+    #[cfg(feature = "wasm")]
+    config.protected_paths.extend(process.settings.code_cache.folder().as_deref().map(absolute).transpose()?);
     config.volumes_dir = folder.map(|folder| absolute(&folder.join(crate::claims::VOLUMES))).transpose()?;
     Ok(())
 }

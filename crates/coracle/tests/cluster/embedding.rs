@@ -198,3 +198,29 @@ async fn a_dropped_cluster_stops() {
         tokio::task::yield_now().await;
     }
 }
+
+#[cfg(all(unix, feature = "wasm"))]
+#[tokio::test]
+async fn no_pod_mounts_the_cache_of_machine_code_be_it_the_default_or_a_named_one() {
+    let (program, temporary) = (std::env::current_exe().unwrap(), tempfile::tempdir().unwrap());
+    let (usual, named) = (program.ancestors().nth(2).unwrap().join("coracle-code"), temporary.path().join("code"));
+    for (builder, folder) in [(Cluster::builder(), usual), (Cluster::builder().code_cache(Some(named.clone())), named)]
+    {
+        let cluster = builder.image("idle", &br#"(module (func (export "_start")))"#[..]).start().await.unwrap();
+        let container = json!({"name": "c", "image": "idle", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let volume = json!({"name": "v", "hostPath": {"path": folder}});
+        let spec = json!({"restartPolicy": "Never", "containers": [container], "volumes": [volume]});
+        cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}))
+            .await
+            .unwrap();
+        let is_hidden =
+            crate::support::waiting::at_last("the pod has started or not", Duration::from_mins(1), async || {
+                let events = read(&cluster, "/api/v1/namespaces/default/events").await.to_string();
+                (events.contains("the node hides") || events.contains("\"Started\""))
+                    .then(|| events.contains("the node hides"))
+            });
+        assert!(is_hidden.await, "a pod has mounted {}", folder.display());
+        cluster.shutdown().await;
+    }
+}
