@@ -1,4 +1,4 @@
-//! The processor time of two binaries for a guest's requests: those that it serves, and those that it sends.
+//! The processor time of two binaries for a guest's incoming and outgoing requests.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -18,7 +18,7 @@ pub struct ServerOptions {
     pub ranges: Ranges,
     /// The parts that the cluster has.
     pub components: Components,
-    /// The issuer of ServiceAccount tokens, and the audience of those that are for the API server.
+    /// The issuer of ServiceAccount tokens. A token for the API server also has it as its audience.
     pub issuer: String,
     /// The largest request body in bytes.
     pub max_body: usize,

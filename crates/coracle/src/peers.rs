@@ -71,7 +71,7 @@ impl Peers {
         self.links_changed();
     }
 
-    /// Wakes quiescent members. Whatever changes the outcome of [`Self::send`] within this process must call it.
+    /// Wakes quiescent members. Call it after each change to the links that [`Self::send`] uses within this process.
     pub(crate) fn links_changed(&self) {
         self.link_changes.fetch_add(1, Ordering::Relaxed);
         for inputs in self.inputs.read().expect("nothing panics while it holds the lock").values() {

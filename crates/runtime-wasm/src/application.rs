@@ -98,7 +98,7 @@ impl Debug for Component {
     }
 }
 
-/// Who answers a request.
+/// The router's choice for a request.
 #[derive(Debug)]
 pub enum Route {
     /// The component with this index.

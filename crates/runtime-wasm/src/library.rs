@@ -332,7 +332,7 @@ async fn run(
 ) -> wasmtime::Result<(Option<Live>, Output)> {
     let guest = panics::caught(enter(Arc::clone(shared), Arc::clone(container), start, job));
     let mut guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
-    // Most calls end in their first slice, and so need no timer. Only a function of the host program can block that slice.
+    // Most calls end in their first slice, and so need no timer. A guest that may block its thread needs the timer from the start.
     if !container.account.may_block
         && let Poll::Ready(ended) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
     {

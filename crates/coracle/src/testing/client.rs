@@ -233,7 +233,7 @@ impl Link {
         request.extensions_mut().insert(Tested { injector: Arc::clone(&self.injector), controller });
         let sent = async {
             tokio::time::sleep(LATENCY).await;
-            // A request that has arrived runs to its end, whatever becomes of its sender.
+            // The server finishes a request that has arrived, even if the controller ends meanwhile.
             if ended.is_cancelled() { None } else { Some(self.connector.send(None, &self.user, request).await) }
         };
         match sent.await.filter(|_| !ended.is_cancelled()) {

@@ -1,4 +1,4 @@
-//! The wait until a cluster and a client are quiet, and the words for those that never are.
+//! Waits until a cluster and a client are quiet. On a timeout, the error names the activity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

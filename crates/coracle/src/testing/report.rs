@@ -1,4 +1,4 @@
-//! The words of a failed search: what is wrong, the faults, a short timeline, and where to look.
+//! The report of a failed search: the problems, the faults, a short timeline, and a hint.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

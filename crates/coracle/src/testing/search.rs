@@ -95,7 +95,7 @@ impl SearchFailure {
         &self.plan
     }
 
-    /// What is wrong, one line each. It is empty if the search could not run.
+    /// The problems, one line each. It is empty if the search could not run.
     pub fn problems(&self) -> &[String] {
         &self.problems
     }

@@ -1,4 +1,4 @@
-//! The flags of a Go program. A stand-in takes those that it knows, and refuses the rest.
+//! The flags of a Go program. A stand-in takes the known flags, and refuses all others.
 
 use anyhow::{Result, anyhow, bail};
 
